@@ -119,7 +119,7 @@ $(VENDOR)/uPlot.iife.min.js: node_modules/.installed
 RUNNABLE := $(VENV)/.package $(VENDOR)/uPlot.iife.min.js
 INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
 # Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
-COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab
+COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab testbed
 
 # With two jobs, Python's packages are installed while the contracts are compiled.
 setup: ## virtual environment, Node, npm packages, compiled contracts
@@ -206,7 +206,7 @@ test-wheel: setup-dev wheel ## install the wheel in an empty environment, start 
 	@$(BIN)/python -m pytest -rfE --noconftest -m wheel tests/e2e/test_installed.py $(PYTEST_ARGS)
 
 test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
-	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/train $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/engine tests/unit/train $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py

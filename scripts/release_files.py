@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from lab.bench.namespaces import write_sums
-from lab.harness.network import LabNetwork
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.version import __version__
+from testbed.network import LabNetwork
 
 ARCHIVE: Final = Path(__file__).parents[1] / "tests" / "vectors" / f"release-{__version__}"
 _SIZES: Final = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}

@@ -139,8 +139,8 @@ def generate(folder: str | Path, prompt: str, **options: Any) -> Completion:
     Raises:
         UserError: The folder is no result, the prompt or an option is wrong, or the model does not fit the device.
     """
-    from sentinel_market.train.config.keywords import keyword_errors
     from sentinel_market.train.evaluation.inference import generate_text
+    from sentinel_market.train.keywords import keyword_errors
 
     with keyword_errors():
         return generate_text(folder, prompt, **options)
@@ -162,8 +162,8 @@ def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
     Raises:
         UserError: An option, the model or the data cannot be used.
     """
-    from sentinel_market.train.config.keywords import keyword_errors
     from sentinel_market.train.evaluation.inference import evaluate_model
+    from sentinel_market.train.keywords import keyword_errors
 
     with keyword_errors():
         return evaluate_model(model, data, options)

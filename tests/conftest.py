@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
 from sentinel_market.utils.startup import with_deterministic_settings
-from tests.support.simulated_cuda.build import SKIP_PREFIX
+from testbed.simulated_cuda.build import SKIP_PREFIX
 
 UNIT_TESTS = Path(__file__).parent / "unit"
 GC_THRESHOLD = 50_000
@@ -61,7 +61,7 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _prepared_process() -> None:
     """Fork the launcher of job processes before any test runs. Its children then need not import anything again."""
-    from sentinel_market.train.compute.classes import apply_settings
+    from sentinel_market.engine.compute.classes import apply_settings
     from sentinel_market.utils.isolation import fork_launcher
 
     fork_launcher()
@@ -167,7 +167,7 @@ class _ModelFolders(dict[str, Path]):
     def __missing__(self, family: str) -> Path:
         import torch
 
-        from tests.support.models import write_model
+        from testbed.models import write_model
 
         # A test must draw the same random numbers, whether or not it is the first to ask for the model.
         with torch.random.fork_rng(devices=[]):

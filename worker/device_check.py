@@ -15,24 +15,24 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final, Literal
 
-from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import measure_devices
-from sentinel_market.train.compute.classes import class_fields, portable_class
-from sentinel_market.train.compute.device import BACKENDS, Devices, is_cpu
-from sentinel_market.train.compute.fusion import Implementation
-from sentinel_market.train.compute.graphs import GraphedStep
-from sentinel_market.train.config.spec import ComputeClass, Precision
-from sentinel_market.train.engine import vectors
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.self_test import (
+from sentinel_market.engine.compute.classes import class_fields, portable_class
+from sentinel_market.engine.compute.device import BACKENDS, Devices, is_cpu
+from sentinel_market.engine.compute.fusion import Implementation
+from sentinel_market.engine.compute.graphs import GraphedStep
+from sentinel_market.engine.config.spec import ComputeClass, Precision
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.conformance import vectors
+from sentinel_market.engine.conformance.self_test import (
     COMPILE_SECONDS,
     RUN_VECTORS,
     enter_implementation,
     prepare_child,
     run_self_test,
 )
-from sentinel_market.train.planning.speed import choose_timed_model, measure_portable_flops
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.estimates.speed import choose_timed_model, measure_portable_flops
+from sentinel_market.node.job_process import native_class
+from sentinel_market.node.measurement import measure_devices
 from sentinel_market.utils.errors import DeviceError, SentinelError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 from sentinel_market.utils.version import __version__

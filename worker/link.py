@@ -16,17 +16,17 @@ from typing import Any, Final, NamedTuple, Self
 
 from torch import Tensor
 
+from sentinel_market.engine.config.boundaries import Direction
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.payloads import load_output, max_output_bytes, save_output
+from sentinel_market.engine.steps.pipeline import PipelineLink, boundary_shape, decode_input, encode_output
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.codecs.boundaries import get_codec
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.node.session import RETRY_SECONDS, JobSession
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import ClaimDigests, TensorMessage
-from sentinel_market.train.config.boundaries import Direction
-from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.codecs.boundaries import get_codec
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.payloads import load_output, max_output_bytes, save_output
-from sentinel_market.train.engine.pipeline import PipelineLink, boundary_shape, decode_input, encode_output
-from sentinel_market.train.engine.step import Update
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob

@@ -6,17 +6,17 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from sentinel_market.engine.config.spec import shard_bytes
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.corpus.shards import ShardError
+from sentinel_market.engine.steps.inputs import read_corpus
+from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.train.config.spec import shard_bytes
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.data.shards import ShardError
-from sentinel_market.train.engine.inputs import read_corpus
-from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
     DiskError,

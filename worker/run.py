@@ -17,6 +17,16 @@ from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 
+from sentinel_market.engine.config.boundaries import Direction
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, ShardError
+from sentinel_market.engine.steps.inputs import list_shards, train_batch, training_config
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.payloads import decode_update, encode_update, max_update_bytes
+from sentinel_market.engine.steps.step import Update, compute_update
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.exchange import RemoteResponder, ask_submitter
 from sentinel_market.node.session import JobSession
@@ -34,16 +44,6 @@ from sentinel_market.protocol.messages import (
     stage_topic,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
-from sentinel_market.train.config.boundaries import Direction
-from sentinel_market.train.data.corpus import Corpus, Sequences
-from sentinel_market.train.data.shards import PARALLEL_DOWNLOADS, ShardError
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.inputs import list_shards, train_batch, training_config
-from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.payloads import decode_update, encode_update, max_update_bytes
-from sentinel_market.train.engine.step import Update, compute_update
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     RecoverableError,

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
@@ -29,7 +30,6 @@ from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import EMPTY_TOPIC, NEWCOMERS_TOPIC, QualifyingStepMessage
-from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,

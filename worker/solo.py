@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from functools import partial
 
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from worker.run import LeaseContext, TrainingRun
 
 

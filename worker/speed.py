@@ -6,11 +6,11 @@ import logging
 from dataclasses import replace
 from typing import Final
 
+from sentinel_market.estimates.hardware import MIN_RATE
 from sentinel_market.node.discovery import ListingHeartbeat
 from sentinel_market.node.estimates.machines import MIN_STEP_SECONDS, worker_seconds, workload_on
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.hardware import MIN_RATE
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,9 @@ from __future__ import annotations
 import logging
 from functools import cached_property, partial
 
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.estimates.machines import workload_on
@@ -20,9 +23,6 @@ from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.messages import (
     QualifyingStepMessage,
 )
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import (
     RecoverableError,
 )

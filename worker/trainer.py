@@ -7,17 +7,17 @@ from typing import Final
 
 import torch
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import run_passes
+from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
+from sentinel_market.engine.values.codecs.boundaries import get_codec
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.job_process import RemoteStage
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import max_step_seconds
-from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
-from sentinel_market.train.engine.codecs.boundaries import get_codec
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import run_passes
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 
 _TRIAL_TOKENS: Final = 8

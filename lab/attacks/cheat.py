@@ -12,13 +12,13 @@ from torch import Tensor
 
 from lab.attacks.lazy import SHORTCUTS, take_shortcut
 from lab.attacks.updates import ATTACKS, AttackContext
-from lab.harness.pipeline import Lie, compute_claims
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
+from testbed.pipeline import Lie, compute_claims
 
 _HISTORY_LENGTH = 64
 

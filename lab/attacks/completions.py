@@ -9,9 +9,9 @@ from typing import Final
 
 import torch
 
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, unpad_rows
-from sentinel_market.train.engine.episodes import MakeResponder
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.values.completions import PADDING, Completions, Prompts, unpad_rows
 from sentinel_market.verification.qualifying import make_script
 
 Sampler = Callable[..., Completions]

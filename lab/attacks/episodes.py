@@ -10,9 +10,9 @@ from typing import Final
 from torch import Tensor
 
 from lab.attacks.completions import Attack, Sampler
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Completions, Episode, Prompts
-from sentinel_market.train.engine.episodes import MakeResponder, ScriptedResponder
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.steps.episodes import MakeResponder, ScriptedResponder
+from sentinel_market.engine.values.completions import Completions, Episode, Prompts
 
 
 def _change_opening(episodes: Sequence[Episode]) -> None:

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.models.architecture import get_layers
+from sentinel_market.engine.models.architecture import get_layers
+from sentinel_market.engine.stages.model import StageModel
 
 
 def _round_mantissa(tensor: Tensor, bits: int) -> Tensor:

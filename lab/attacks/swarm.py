@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from worker.trainer import StageTrainer
 
 CHEAT_SHARE: Final = 3 / 8

@@ -12,11 +12,12 @@ from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.episodes import EPISODE_ATTACKS
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
-from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.completions import Completions, Prompts
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from worker.trainer import StageTrainer
 
 _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.train.data.corpus import IGNORED
-from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import Update, compute_gradient, mean_loss
-from sentinel_market.train.models.layout import stage_layers
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED
+from sentinel_market.engine.models.layout import stage_layers
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.step import Update, compute_gradient, mean_loss
+from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 

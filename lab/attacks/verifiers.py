@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, cast
 
+from sentinel_market.engine.values.codecs.gradients import digest_block_sums
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.market import RoundRecord, Work
@@ -18,7 +19,6 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
     sign_message,
 )
-from sentinel_market.train.engine.codecs.gradients import digest_block_sums
 from sentinel_market.verification.audit import AuditResult
 from sentinel_market.verification.proofs import derive_audit_key
 from verifier.rounds.votes import sign_record

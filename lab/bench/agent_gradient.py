@@ -17,13 +17,13 @@ from typing import Any
 from unittest import mock
 
 from lab.bench.grpo_loss import Comparison, compare_with_trl
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Completions, Prompts, join_parts, repeat_each
-from sentinel_market.train.engine.episodes import EnvironmentResponder
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.values.completions import Completions, Prompts, join_parts, repeat_each
 from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.inputs import RewardRow
-from tests.support.agents import Guess, agent_tokenizer, guess_corpus, guess_settings, load_agent
-from tests.support.models import make_job_spec, with_corpus
+from sentinel_market.train.rewards.responder import EnvironmentResponder
+from testbed.agents import Guess, agent_tokenizer, guess_corpus, guess_settings, load_agent
+from testbed.models import make_job_spec, with_corpus
 
 
 class _SeededGuess(Guess):
@@ -91,7 +91,7 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     with tempfile.TemporaryDirectory() as folder:
         results = {f"beta {beta}": compare_episodes(Path(folder), beta) for beta in (0.0, 0.04, 0.5)}
-        with mock.patch("sentinel_market.train.engine.objectives.grpo.GIVEN", -2.0):
+        with mock.patch("sentinel_market.engine.steps.objectives.grpo.GIVEN", -2.0):
             results["control: beta 0.5, replies get a loss"] = compare_episodes(Path(folder))
     for name, result in results.items():
         losses = f"loss {result.loss:.6f}, in TRL {result.trl_loss:.6f}"

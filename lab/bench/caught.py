@@ -14,22 +14,22 @@ import torch
 from lab.attacks.cheat import Cheat, compute_attacked_claims
 from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR, ATTACKS_ON_GRADIENT, with_trigger
-from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
 from lab.harness.tables import print_table
-from lab.harness.workloads import Workload, sampling_spec, tiny_workload
+from sentinel_market.engine.config.spec import Precision
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.protocol.rounds import audit_rate
-from sentinel_market.train.config.spec import Precision
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
+from testbed.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
+from testbed.workloads import Workload, sampling_spec, tiny_workload
 
 PRECISIONS: tuple[Precision, ...] = ("fp32", "bf16")
 _STEPS = 60

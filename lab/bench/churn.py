@@ -18,9 +18,8 @@ from typing import Final
 import torch
 
 from lab.bench.programs import RunningJob, make_spec, run_job
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.honest import train_on_records
-from lab.harness.network import PASSWORD, SUBMITTER
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.feed import Feed
@@ -28,9 +27,10 @@ from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, VERDICTS_TOPIC, CutMessage
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.model import StageModel
 from sentinel_market.utils.blobs import digest_blob
+from testbed.corpus import small_llama, standard_library
+from testbed.honest import train_on_records
+from testbed.network import PASSWORD, SUBMITTER
 
 FAULTS: Final = ("killed and replaced", "killed and restarted", "slow for three rounds", "frozen for three rounds")
 _ROUNDS_BETWEEN_FAULTS: Final = 3

@@ -22,19 +22,19 @@ import torch
 from lab.bench.peft_loop import PeftLoop
 from lab.bench.programs import cpu_seconds
 from lab.demo.plan import DATA
-from lab.harness.network import LabNetwork
-from lab.harness.workloads import REAL_MODEL
+from sentinel_market.engine.config.spec import Precision
+from sentinel_market.engine.models.base_model import resolve_model
+from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config, validation_batch
+from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.options import Options
-from sentinel_market.train.config.spec import Precision
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config, validation_batch
-from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.models.base_model import resolve_model
-from sentinel_market.train.models.initialization import make_initial_weights
-from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.planning.prepare import with_base_digest
+from testbed.network import LabNetwork
+from testbed.workloads import REAL_MODEL
 
 
 @dataclass(frozen=True)

@@ -21,10 +21,10 @@ from sentinel_market.protocol.market import LeaseId, Work
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.quoting.pricing import total_cost
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import make_acceptance, post_job, send_record
-from tests.support.localnet import UNIT, LocalNet, run_localnet
-from tests.unit.coordinator.support import DIGEST, make_spec
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import make_acceptance, post_job, send_record
+from testbed.localnet import UNIT, LocalNet, run_localnet
+from testbed.small_job import DIGEST, make_spec
 
 _PRICES: Final = {
     "opening_price": 1_000_003,

@@ -21,18 +21,18 @@ import torch
 from lab.attacks.swarm import SwarmCheat
 from lab.attacks.updates import HISTORY_SIZE, PAPER_ATTACKS, PIPELINE_KINDS
 from lab.bench.paper_jobs import SEQ_LEN, Setup
-from lab.harness.corpus import standard_library
 from lab.harness.tables import print_table
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.gradient import present_tensors
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.step import Update, compute_pipeline_updates
+from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import Update, compute_pipeline_updates
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
 from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
-from tests.support.scripted_job import LocalStage
+from testbed.corpus import standard_library
+from testbed.scripted_job import LocalStage
 
 STRIKES: Final = 5
 """A worker is banned once this many of its steps are flagged. No strike is forgiven."""

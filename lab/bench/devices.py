@@ -26,21 +26,21 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from lab.bench.price_table import llama_config
 from lab.bench.training_speed import make_model
 from lab.harness.local_count import CARD, SEQ_LEN, Variant, count_pass, plan_run
-from lab.harness.machines import MACHINES
 from lab.harness.optimizer_count import count_merge, count_optimizer
 from lab.harness.tables import print_table
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.estimates.fitting import fit_workload
+from sentinel_market.estimates.memory import decoded_update_bytes
+from sentinel_market.estimates.workload import COPY_SPEED
 from sentinel_market.train import tune
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.estimates.memory import decoded_update_bytes
-from sentinel_market.train.estimates.workload import COPY_SPEED
 from sentinel_market.train.loop import LocalRun
-from sentinel_market.train.models.architecture import with_architecture
-from sentinel_market.train.planning.fitting import fit_workload
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.settings import load_settings
-from tests.support.simulated_cuda import call_on_gpu
+from testbed.machines import MACHINES
+from testbed.simulated_cuda import call_on_gpu
 
 QWEN25_05B: Final = llama_config(
     896, 4864, layers=24, heads=14, model_type="qwen2", num_key_value_heads=2, head_dim=64, vocab_size=151_936,

@@ -11,10 +11,10 @@ from lab.attacks.cheat import Cheat
 from lab.attacks.updates import PAPER_ATTACKS
 from lab.bench.caught import AttackedJob, digest_updates
 from lab.harness.tables import print_table
-from lab.harness.workloads import Workload, commands_workload, tiny_workload
-from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.verification.ema_check import EmaResult
 from sentinel_market.verification.ema_metrics import METRICS
+from testbed.workloads import Workload, commands_workload, tiny_workload
 
 _ATTACKS = (*PAPER_ATTACKS, "times 10", "against the average", "1 % noise")
 _NUM_PROBES = 5

@@ -17,18 +17,18 @@ from unittest import mock
 import torch
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
-from lab.harness.pipeline import apply_claims, build_stages, compute_claims, load_batch
 from lab.harness.tables import print_table
-from lab.harness.workloads import Workload, commands_workload, tiny_workload
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.step import Update
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_check import WARMUP_VALUES, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
 from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 from sentinel_market.verification.token_table import TokenTable
+from testbed.pipeline import apply_claims, build_stages, compute_claims, load_batch
+from testbed.workloads import Workload, commands_workload, tiny_workload
 
 TRIAL_STEPS: Final = 5
 FIRST_TRIAL: Final = WARMUP_VALUES + 1

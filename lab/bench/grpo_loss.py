@@ -19,16 +19,17 @@ from unittest import mock
 import torch
 
 from lab.bench.peft_loop import lora_config
-from sentinel_market.train.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.objectives.grpo import make_policy_batch
+from sentinel_market.engine.steps.step import Update, run_passes
+from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.objectives.grpo import make_policy_batch
-from sentinel_market.train.engine.step import Update, run_passes
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 
 
 @dataclass(frozen=True)

@@ -22,22 +22,23 @@ from typing import Final
 
 import torch
 
-from lab.harness.corpus import standard_library
-from lab.harness.pipeline import apply_claims, compute_claims
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from lab.harness.workloads import commands_workload, tiny_base
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
-from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
+from testbed.corpus import standard_library
+from testbed.pipeline import apply_claims, compute_claims
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
+from testbed.workloads import commands_workload, tiny_base
 
 FAMILIES: Final = ("llama", "gemma3_text", "gpt2")
 # These are the precision, the threads and the steps of each run of SmolLM2. Many CPUs are very slow in bf16.
@@ -137,7 +138,15 @@ def train(run: Run) -> list[tuple[int, StepClaim]]:
             if config.sampling is None:
                 step = compute_claims(process.stages, checkpoints, batch, config=config)
             else:
-                step = [StepClaim(weights, batch, compute_update(process.stages[0], weights, batch, config=config))]
+                step = [
+                    StepClaim(
+                        weights,
+                        batch,
+                        compute_update(
+                            process.stages[0], weights, batch, config=config, make_responder=EnvironmentResponder
+                        ),
+                    )
+                ]
             checkpoints = apply_claims(process.stages, checkpoints, step, config=config)
             claims += enumerate(step)
     return claims

@@ -12,11 +12,11 @@ import click
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lab.harness.corpus import standard_library
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.models.base_model import resolve_model
-from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.base_model import resolve_model
+from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.train.output.weights import trained_tensors
+from testbed.corpus import standard_library
 
 _SIZES: Final = {
     "vocab_size": 256,

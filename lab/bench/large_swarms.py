@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from lab.bench.swarm_price import GIGABIT, LONGEST_DEADLINE, SEQ_LEN, ideal_seconds, make_scaling_request
-from lab.harness.estimates import estimate_job, estimate_rent, hourly_rate
-from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
+from sentinel_market.estimates.hardware import MAX_BYTES
+from sentinel_market.estimates.memory import choose_memory_plan
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.node.estimates.machines import job_workload, memory_plans
 from sentinel_market.protocol.costs.storage import (
@@ -27,9 +27,9 @@ from sentinel_market.protocol.costs.storage import (
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.config.hardware import MAX_BYTES
-from sentinel_market.train.estimates.memory import choose_memory_plan
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job, estimate_rent, hourly_rate
+from testbed.machines import MACHINES, market_of
 
 REPLICAS: Final = 32
 TOKENS: Final = {"1.1B": 22e9, "4B": 80e9, "8B": 160e9}

@@ -26,8 +26,9 @@ from urllib.request import urlopen
 import torch
 
 from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest, copy_messages, pick_shortest
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from lab.harness.tables import print_table
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.job import JobSpec
@@ -35,14 +36,13 @@ from sentinel_market.protocol.market import RoundRecord, Work
 from sentinel_market.protocol.messages import Signed, sign_message
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.draw import list_draws
-from tests.support.localnet import Party, run_localnet
-from tests.support.market import Market, run_market
-from tests.support.models import load_test_model, write_model
-from tests.support.scripted_job import ROUNDS, M, ScriptedJob, Verifier
+from testbed.localnet import Party, run_localnet
+from testbed.market import Market, run_market
+from testbed.models import load_test_model, write_model
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
+from testbed.scripted_job import ROUNDS, M, ScriptedJob, Verifier
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
 
@@ -99,7 +99,7 @@ class JobOnMarket(ScriptedJob):
             if self.spec.is_swarm:
                 self.qualify(lease)
         for name, checker in CHECKERS.items():
-            with patch("tests.support.scripted_job.StepChecker", checker):
+            with patch("testbed.scripted_job.StepChecker", checker):
                 self.verifiers.append(Verifier(self, self.members[name]))
         self._finish_round()
         return self
@@ -189,7 +189,7 @@ def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[obj
         return pick_shortest(record, draws) if verifier == job.members[CHEAPEST].account else draws
 
     shown_at: dict[tuple[str, str], int] = {}
-    with patch("tests.support.scripted_job.JOB", job.id), patch("verifier.audits.draws.list_draws", choose_draws):
+    with patch("testbed.scripted_job.JOB", job.id), patch("verifier.audits.draws.list_draws", choose_draws):
         job.start()
         for _ in range(7 if job.spec.is_swarm else 4):
             job.run_round()

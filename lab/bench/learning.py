@@ -23,10 +23,8 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.rounds import train_round
 from lab.harness.tables import print_table
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     ComputeClass,
     DataSection,
     GradientBits,
@@ -34,13 +32,15 @@ from sentinel_market.train.config.spec import (
     TrainingSection,
     TrainSpec,
 )
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine import merge
-from sentinel_market.train.engine.batches import make_batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import evaluate
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps import merge
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.values.batches import make_batch
+from testbed.corpus import small_llama, standard_library
+from testbed.rounds import train_round
 
 _SEQ_LEN: Final = 32
 _VALIDATION_ROWS: Final = 1024

@@ -24,21 +24,21 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.pipeline import evaluate_loss
-from lab.harness.workloads import Workload, store_weights
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import Corpus, Sequences
-from sentinel_market.train.engine.batches import Batch, make_batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.merge import OUTER_MOMENTUM, Contribution, Merge, merge_round
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import compute_update, mean_loss, run_passes
-from sentinel_market.train.models.architecture import get_meta_model
-from sentinel_market.train.models.base_model import resolve_model
-from tests.support.models import make_job_spec
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.models.architecture import get_meta_model
+from sentinel_market.engine.models.base_model import resolve_model
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, Merge, merge_round
+from sentinel_market.engine.steps.step import compute_update, mean_loss, run_passes
+from sentinel_market.engine.values.batches import Batch, make_batch
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from testbed.corpus import small_llama, standard_library
+from testbed.models import make_job_spec
+from testbed.pipeline import evaluate_loss
+from testbed.workloads import Workload, store_weights
 
 REPLICAS: Final = 8
 LOCAL_STEPS: Final = 8

@@ -26,14 +26,14 @@ from lab.bench.large_swarms import make_large_request
 from lab.bench.local_rounds import MODEL, ROUNDS, SPEEDS, Job
 from lab.bench.swarm_price import make_scaling_request
 from lab.harness.tables import print_table
+from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.steps.merge import Contribution
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MIN_PROBED_ROWS
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.merge import Contribution
-from sentinel_market.train.engine.step import Update
 from sentinel_market.verification import ema_check, own_rows
 from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, EmaResult
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream

@@ -10,14 +10,14 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from lab.harness.corpus import small_llama, standard_library
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.merge import Contribution, merge_round
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import Update, compute_update
-from tests.support.models import make_job_spec
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.merge import Contribution, merge_round
+from sentinel_market.engine.steps.step import Update, compute_update
+from sentinel_market.engine.values.batches import Batch
+from testbed.corpus import small_llama, standard_library
+from testbed.models import make_job_spec
 
 ROUNDS: Final = 24
 LOCAL_STEPS: Final = 32

@@ -31,9 +31,15 @@ import psutil
 from torch import Tensor
 
 from lab.bench.programs import VERIFIER, RunningJob, make_spec, post_job, process_tree
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from lab.harness.tables import print_table
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.merge import Merge, apply_merged, merge_round
+from sentinel_market.engine.steps.payloads import encode_update
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.values.arrays import make_vector
+from sentinel_market.estimates.memory import PROGRAM_BYTES, MemoryPlan, vector_sizes
 from sentinel_market.node import rank
 from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.job_process import JobProcess
@@ -41,16 +47,10 @@ from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.engine.arrays import make_vector
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.merge import Merge, apply_merged, merge_round
-from sentinel_market.train.engine.payloads import encode_update
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.estimates.memory import PROGRAM_BYTES, MemoryPlan, vector_sizes
 from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
+from testbed.corpus import small_llama, standard_library
+from testbed.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from verifier import service as verifier_service
 from verifier.steps.device import DeviceLock
 from worker import service as worker_service
@@ -164,7 +164,7 @@ def _pause_replay_for_second_merge() -> None:
             return merges.pop()(*args, **kwargs)
         assert is_paused.is_set()
         print("The second merge begins.", flush=True)
-        with patch("sentinel_market.train.engine.merge.LOSS_FENCE", -100.0):
+        with patch("sentinel_market.engine.steps.merge.LOSS_FENCE", -100.0):
             result = merge_round(*args, **kwargs)
         has_merged.set()
         return result

@@ -23,21 +23,21 @@ import torch
 from torch import Tensor
 
 from lab.bench import price_table, swarm_price
-from lab.harness.machines import MACHINES
 from lab.harness.step_count import time_kernel
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection, Precision
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.stages.copier import Copier
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.placement import make_stage
+from sentinel_market.estimates.workload import COPY_SPEED, loading_seconds
 from sentinel_market.node.estimates.machines import job_workload, memory_plans
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.spec import ComputeClass, ModelSection, Precision
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.copier import Copier
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.estimates.workload import COPY_SPEED, loading_seconds
-from sentinel_market.train.models.architecture import with_architecture
-from tests.support.models import make_job_spec
-from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
-from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from testbed.machines import MACHINES
+from testbed.models import make_job_spec
+from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from testbed.simulated_cuda.state import CONTEXT_BYTES
 
 CONFIGS: Final = {
     "1.1B": swarm_price.CONFIGS["1.1B"],

@@ -12,8 +12,8 @@ from typing import Final
 
 from lab.bench.price_table import llama_config
 from lab.harness.optimizer_count import count_optimizer, measure_host
-from lab.harness.shapes import llama_spec
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.engine.models.architecture import with_architecture
+from testbed.shapes import llama_spec
 
 QWEN3_06B: Final = llama_config(
     1024, 3072, layers=28, heads=16, model_type="qwen3", head_dim=128, vocab_size=151_936, tie_word_embeddings=True

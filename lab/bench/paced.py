@@ -13,12 +13,12 @@ from unittest import mock
 
 from torch import Tensor
 
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.claims import StepClaim

@@ -19,9 +19,14 @@ import numpy as np
 import torch
 
 from lab.attacks.swarm import SwarmCheat, place_cheats
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.pipeline import evaluate_loss
-from lab.harness.rounds import train_round
+from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import DataSection, ParallelismSection, TrainingSection
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config, validation_batch
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
@@ -31,18 +36,13 @@ from sentinel_market.protocol.messages import (
     ValidationLossMessage,
     sign_message,
 )
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import DataSection, ParallelismSection, TrainingSection
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.ema_check import EmaResult
-from tests.support.scripted_job import Lie, LocalStage, M, ScriptedJob
+from testbed.corpus import small_llama, standard_library
+from testbed.pipeline import evaluate_loss
+from testbed.rounds import train_round
+from testbed.scripted_job import Lie, LocalStage, M, ScriptedJob
 
 LATE_ROUNDS: Final = 4
 """A replacement starts this many rounds after a drop."""

@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import IGNORED, position_ids, token_ids
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.precision import DTYPES, autocast
-from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED, position_ids, token_ids
+from sentinel_market.engine.models.architecture import get_meta_model
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.precision import DTYPES, autocast
 
 
 def lora_config(model: ModelSection) -> Any:

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import torch
 
-from sentinel_market.train.compute.classes import VECTORS_FILE
-from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.engine.vectors import compute_digests, load_vectors, temporary_store
+from sentinel_market.engine.compute.classes import VECTORS_FILE
+from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.conformance.vectors import compute_digests, load_vectors, temporary_store
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.startup import speed_up_imports
 

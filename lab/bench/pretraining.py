@@ -28,7 +28,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 import sentinel_market
-from lab.harness.corpus import standard_library
+from testbed.corpus import standard_library
 
 _SEQ_LEN: Final = 128
 _BATCH_SIZE: Final = 16
@@ -108,9 +108,9 @@ def train_with_trainer(folder: Path, out: Path, steps: int, seed: int) -> None:
 def train_paired(folder: Path, out: Path, steps: int, seed: int) -> None:
     """Train with `Trainer`, on the initial weights, the batches and the learning rates of `train_with_sentinel`."""
     # At the top of the file, these imports would add to the CPU time of `train_with_trainer`.
-    from sentinel_market.train.data.corpus import token_ids
-    from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
-    from sentinel_market.train.models.initialization import make_initial_weights
+    from sentinel_market.engine.corpus.sequences import token_ids
+    from sentinel_market.engine.models.initialization import make_initial_weights
+    from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
     from sentinel_market.train.output.weights import trained_tensors
 
     plan = sentinel_market.tune(folder / "model", folder / "train.txt", dry_run=True, **make_recipe(steps, seed))

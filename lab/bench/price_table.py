@@ -11,27 +11,27 @@ import math
 from dataclasses import replace
 from typing import Any, Final
 
-from lab.harness.estimates import estimate_job, estimate_rent
-from lab.harness.machines import MACHINES, market_of
-from lab.harness.shapes import QWEN3_SIZES, grpo_request
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
-from sentinel_market.protocol.listing import Machine
-from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.config.options import NATIVE, PORTABLE
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     DataSection,
     ModelSection,
     Quantization,
     WeightFile,
 )
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.estimates.workload import stored_base_bytes
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.workload import stored_base_bytes
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.options import NATIVE, PORTABLE
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job, estimate_rent
+from testbed.machines import MACHINES, market_of
+from testbed.shapes import QWEN3_SIZES, grpo_request
 
 NUM_TOKENS: Final = 10_000_000
 SEQ_LEN: Final = 2048

@@ -16,18 +16,18 @@ import psutil
 import torch
 
 from lab.bench.paced import AUDIT_MARK
-from lab.harness.corpus import standard_library
-from lab.harness.network import PASSWORD, SUBMITTER, LabNetwork
-from lab.harness.workloads import store_weights
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import DataSection, ModelSection, ParallelismSection, TrainingSection
+from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, TrainingSection
-from sentinel_market.train.models.base_model import resolve_model
+from testbed.corpus import standard_library
+from testbed.network import PASSWORD, SUBMITTER, LabNetwork
+from testbed.workloads import store_weights
 
 VERIFIER = "verifier-1"
 _WIDTH = 256

@@ -29,10 +29,10 @@ from urllib.request import ProxyHandler, build_opener
 
 from lab.bench.namespaces import write_sums
 from lab.bench.upgrade import ROOT, copy_release, report
-from lab.harness.ports import find_free_port
 from sentinel_market.network.keys import Keystore
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.version import __version__
+from testbed.ports import find_free_port
 
 _TIMEOUT_SECONDS: Final = 600
 _BLOB_UPLOAD: Final = re.compile(rb"PUT /jobs/\w+/blobs/.*?Content-Length: ([0-9]+)", re.DOTALL | re.IGNORECASE)

@@ -27,8 +27,8 @@ from unittest.mock import patch
 
 from lab.bench.streams import CountingFile
 from lab.harness.tables import print_table
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.cache import TokenCache
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.files import cache_folder
 

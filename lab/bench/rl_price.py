@@ -11,17 +11,17 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from lab.harness.estimates import estimate_job
-from lab.harness.machines import MACHINES, market_of
-from lab.harness.shapes import grpo_request
 from lab.harness.tables import print_table
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.estimates import memory
 from sentinel_market.node.estimates.machines import verifier_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobRequest
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.estimates import memory
 from sentinel_market.utils.errors import ConfigError
-from tests.support.agents import guess_settings
+from testbed.agents import guess_settings
+from testbed.estimates import estimate_job
+from testbed.machines import MACHINES, market_of
+from testbed.shapes import grpo_request
 
 
 def agent_request(name: str = "1.7B", **options: Any) -> JobRequest:

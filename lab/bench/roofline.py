@@ -15,19 +15,19 @@ from unittest.mock import patch
 
 import torch
 
-from lab.harness.shapes import llama_config, llama_spec
 from lab.harness.step_count import count_steps
 from lab.harness.tables import print_table
+from sentinel_market.engine.compute import attention, chunks, products
+from sentinel_market.engine.compute.classes import apply_settings, portable_class
+from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.conformance.vectors import StepCase, temporary_store
+from sentinel_market.engine.layers.base_weights import layers
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.objectives import losses
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.estimates import memory
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute import attention, chunks, products
-from sentinel_market.train.compute.classes import apply_settings, portable_class
-from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.engine.base_weights import layers
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.objectives import losses
-from sentinel_market.train.engine.vectors import StepCase, temporary_store
-from sentinel_market.train.estimates import memory
+from testbed.shapes import llama_config, llama_spec
 
 _SHRINKAGE: Final = 64
 _REPEATS: Final = 3
@@ -51,7 +51,7 @@ def time_python(spec: JobSpec) -> float:
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
         patch.object(losses, "MAX_LOGITS", chunks.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
-        patch("sentinel_market.train.engine.layer_runner.release_free_memory"),  # A GPU's layers skip it.
+        patch("sentinel_market.engine.layers.layer_runner.release_free_memory"),  # A GPU's layers skip it.
     ):
         for _ in range(_REPEATS):
             start = time.process_time()

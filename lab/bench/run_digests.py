@@ -3,7 +3,7 @@
 A digest covers the last checkpoint with its moments. That of a local run also covers each loss and gradient norm.
 The control is a run with a slightly higher learning rate, whose digest must differ from the first.
 `--live` needs OMP_NUM_THREADS=1 and the variables of `with_deterministic_settings`, as the tests set them.
-For the worst-rounding simulated card, start this with `python -m tests.support.simulated_cuda --other-rounding`.
+For the worst-rounding simulated card, start this with `python -m testbed.simulated_cuda --other-rounding`.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import sentinel_market
-from sentinel_market.train.compute.classes import apply_settings
+from sentinel_market.engine.compute.classes import apply_settings
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.utils.blobs import digest_blob
-from tests.integration.programs.checks import build_stages
-from tests.support.localnet import run_localnet
-from tests.support.market import Market, make_spec, run_market
-from tests.support.models import load_test_model, write_model
+from testbed.honest import build_stages
+from testbed.localnet import run_localnet
+from testbed.market import Market, make_spec, run_market
+from testbed.models import load_test_model, write_model
 
 
 def _count_letters(completions: list[Any], **_: Any) -> list[int]:

@@ -17,18 +17,18 @@ import torch
 from torch import Tensor
 
 from lab.harness.tables import print_table
-from lab.harness.workloads import store_weights
-from sentinel_market.train.compute.classes import apply_settings
-from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.compute.classes import apply_settings
+from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.layers.sampling import sample_tokens
+from sentinel_market.engine.models.base_model import resolve_model
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.completions import Completions
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.sampling import sample_tokens
-from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.utils.memory import reuse_freed_memory
+from testbed.workloads import store_weights
 
 _MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _PROMPTS: Final = ("Tell a long story about a lighthouse.", "What is 7 + 5?", "Why is the sky blue?", "Name a fruit.")
@@ -36,7 +36,7 @@ _PROMPTS: Final = ("Tell a long story about a lighthouse.", "What is 7 + 5?", "W
 
 def load_earlier_sampler(commit: str) -> Any:
     """Return `sample_tokens` of a commit in which one file held the whole decoder."""
-    source = subprocess.check_output(["git", "show", f"{commit}:sentinel_market/train/engine/sampling.py"])
+    source = subprocess.check_output(["git", "show", f"{commit}:sentinel_market/engine/layers/sampling.py"])
     namespace: dict[str, Any] = {}
     exec(source, namespace)
     return namespace["sample_tokens"]

@@ -24,21 +24,21 @@ import numpy as np
 import torch
 
 from lab.bench.rl_price import agent_request
-from lab.harness.machines import MACHINES
-from lab.harness.shapes import PROMPT_TOKENS, grpo_spec
 from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
 from lab.harness.tables import print_table
+from sentinel_market.engine.compute import fusion, graphs
+from sentinel_market.engine.layers import decoder
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.placement import make_stage
 from sentinel_market.node.estimates.machines import workload_on
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.train.compute import fusion, graphs
-from sentinel_market.train.engine import decoder
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.models.architecture import with_architecture
-from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
-from tests.support.simulated_cuda.inductor import generate_triton, require_triton
+from testbed.machines import MACHINES
+from testbed.shapes import PROMPT_TOKENS, grpo_spec
+from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from testbed.simulated_cuda.inductor import generate_triton, require_triton
 
 # In deterministic mode, CUDA sorts the indices of an indexed write. That takes about this many small kernels.
 _INDEXED_WRITE_KERNELS: Final = 12

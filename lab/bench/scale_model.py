@@ -28,9 +28,14 @@ from torch import Tensor
 
 from lab.bench.link import Link
 from lab.bench.programs import VERIFIER, post_job
-from lab.harness.corpus import ByteCorpus, small_llama, standard_library
-from lab.harness.network import WITHOUT_FEES, LabNetwork
-from lab.harness.threads import run_threads
+from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import DataSection, TrainingSection, shard_bytes, shard_rows
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.models.layout import flat_size
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.node.estimates.swarm import SwarmWorkload
@@ -44,18 +49,13 @@ from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine
 from sentinel_market.protocol.market import Lease, LeaseId, RoundRecord, Work
 from sentinel_market.protocol.messages import AuditMessage, CutMessage, LinkMessage, Message, Signed, VoteMessage
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import DataSection, TrainingSection, shard_bytes, shard_rows
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.models.layout import flat_size
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.draw import HashChain, list_draws
 from sentinel_market.verification.proofs import open_proof
-from tests.integration.services.servers import find_seaweedfs, run_seaweedfs
+from testbed.corpus import ByteCorpus, small_llama, standard_library
+from testbed.network import WITHOUT_FEES, LabNetwork
+from testbed.servers import find_seaweedfs, run_seaweedfs
+from testbed.threads import run_threads
 from verifier import service as verifier_service
 from verifier.rounds.swarm import SwarmRound
 from worker import service as worker_service

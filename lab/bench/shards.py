@@ -23,10 +23,10 @@ import psutil
 
 from lab.bench.programs import VERIFIER, process_tree
 from lab.harness.hub import serve_hub
-from lab.harness.network import SUBMITTER, LabNetwork
 from lab.harness.tables import print_table
-from sentinel_market.train.models.layout import get_stage_parameters
+from sentinel_market.engine.models.layout import get_stage_parameters
 from sentinel_market.train.output.record import RunRecord, read_record
+from testbed.network import SUBMITTER, LabNetwork
 
 _POLL_SECONDS = 0.5
 

@@ -22,9 +22,8 @@ from typing import Any
 from unittest import mock
 
 from lab.bench.swarm_price import make_paper_request, make_scaling_request
-from lab.harness.corpus import small_llama
 from lab.harness.tables import print_table
-from lab.harness.workloads import sampling_spec
+from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord, Work
@@ -32,12 +31,13 @@ from sentinel_market.protocol.messages import ReportMessage
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.verification.draw import is_drawn, list_draws
 from sentinel_market.verification.ema_check import EmaResult, run_ema_check
 from sentinel_market.verification.judge import judge_evidence
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, LocalStage, ScriptedJob, scale
+from testbed.corpus import small_llama
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, LocalStage, ScriptedJob, scale
+from testbed.workloads import sampling_spec
 
 STEP_COST = 0.8
 """What a step costs to compute, as a share of its pay."""

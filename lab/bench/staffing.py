@@ -13,8 +13,8 @@ from statistics import fmean
 from typing import Final
 
 from lab.bench.swarm_price import make_mixed_request, simulate
-from lab.harness.estimates import estimate_job, estimate_rent
 from lab.harness.tables import print_table
+from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates.machines import VERIFIER_PRESENCE
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.job import JobSpec
@@ -22,8 +22,8 @@ from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_verifier_pay, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.verification.draw import list_draws
+from testbed.estimates import estimate_job, estimate_rent
 
 _SLOTS: Final = 64
 _NUM_NATIVE: Final = 20

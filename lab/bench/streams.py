@@ -22,10 +22,10 @@ import numpy as np
 import pyarrow
 
 from lab.harness.tables import print_table
+from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import Sequences
 from sentinel_market.train.data.prepare import prepare
-from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
 
 ALPHABETS = ("abcdefgh", "ijklmnop", "qrstuvwx")
 WEIGHTS = (0.6, 0.3, 0.1)

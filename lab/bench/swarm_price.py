@@ -18,9 +18,10 @@ from statistics import fmean
 from typing import Any, Final
 
 from lab.bench.price_table import llama_config, make_job_request
-from lab.harness.estimates import estimate_job, estimate_rent
-from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, shard_rows
+from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.node.estimates.deterrence import relies_on_slash
 from sentinel_market.node.estimates.machines import memory_plans
@@ -32,11 +33,10 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.listings import on_worker
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import DataSection, ModelSection, SamplingSection, shard_rows
-from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job, estimate_rent
+from testbed.machines import MACHINES, market_of
 
 SEQ_LEN: Final = 1024
 CONFIGS: Final = {

@@ -17,24 +17,24 @@ from typing import Any, NamedTuple
 import torch
 
 from lab.harness.tables import print_table
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.sequences import IGNORED
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
+from sentinel_market.engine.steps.objectives.grpo import make_policy_batch
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.completions import Prompts, pad_rows
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
-from sentinel_market.train.data.vocabulary import make_vocabulary
-from sentinel_market.train.engine.completions import Prompts, pad_rows
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.objectives.grpo import make_policy_batch
-from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.errors import ConfigError, RewardError
-from tests.support.thinking import read_template
-from tests.support.tool_templates import tokenizer_for
+from testbed.thinking import read_template
+from testbed.tool_templates import tokenizer_for
 
 MAIN_TEMPLATES = ("qwen3", "qwen3_5_think", "qwen3_5_nothink", "llama3_1", "gptoss")
 ORDINARY_REPLIES = ("12", "", "It is late.", '\n  {"city": "東京", "path": "a\\b"} <b>&\n\n')

@@ -13,17 +13,17 @@ from typing import Final
 
 from lab.bench.optimizer import QWEN3_06B
 from lab.harness.local_count import BATCH_SIZE, CARD, SEQ_LEN, Variant, count_pass, plan_run
-from lab.harness.machines import MACHINES
 from lab.harness.optimizer_count import count_optimizer
-from lab.harness.shapes import llama_config
 from lab.harness.tables import print_table
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.estimates.memory import RESIDENT
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.estimates.fitting import fit_workload
+from sentinel_market.estimates.memory import RESIDENT
 from sentinel_market.train.planning import local
-from sentinel_market.train.planning.fitting import fit_workload
-from tests.support.simulated_cuda import call_on_gpu
-from tests.support.simulated_cuda.inductor import require_triton
+from testbed.machines import MACHINES
+from testbed.shapes import llama_config
+from testbed.simulated_cuda import call_on_gpu
+from testbed.simulated_cuda.inductor import require_triton
 
 _MODELS: Final = {"0.6B": "Qwen3-0.6B, all weights", "8B": "Llama-3.1-8B, LoRA"}
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from lab.harness.network import LabNetwork
 from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
 from sentinel_market.submitter.history import JobHistory, read_pages
+from testbed.network import LabNetwork
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,6 @@ from lab.demo.plan import (
 )
 from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
-from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.tuning import choose_model, open_terminal
@@ -42,6 +41,7 @@ from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
+from testbed.network import LabNetwork
 
 _POLL_SECONDS: Final = 2.0
 _RULING_SECONDS: Final = 600

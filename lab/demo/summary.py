@@ -9,9 +9,9 @@ from pydantic import BaseModel, PlainSerializer
 
 from lab.demo.outage import KilledProcess
 from lab.demo.plan import DemoPlan, WorkerPlan
-from lab.harness.network import SUBMITTER, LabNetwork
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.submitter.history import JobHistory
+from testbed.network import SUBMITTER, LabNetwork
 
 Amount = Annotated[int, PlainSerializer(str, when_used="json")]
 """Base units. JSON has them as decimal strings, because many of its readers round large numbers."""

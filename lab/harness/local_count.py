@@ -15,22 +15,22 @@ from unittest.mock import patch
 import torch
 from peft.tuners.lora import LoraLayer
 
-from lab.harness.machines import MACHINES
 from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
-from sentinel_market.train.compute.classes import apply_settings
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import DataSection, ModelSection, TrainSpec
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.layer_runner import LayerRunner
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.estimates.memory import RESIDENT
+from sentinel_market.engine.compute.classes import apply_settings
+from sentinel_market.engine.config.spec import DataSection, ModelSection, TrainSpec
+from sentinel_market.engine.layers.layer_runner import LayerRunner
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.estimates.placement import make_stage
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning import local
 from sentinel_market.train.planning.plan import DataShape, PreparedRun, TrainRequest
-from tests.support.simulated_cuda import Gpu, Launch, trace_kernels
-from tests.support.simulated_cuda.inductor import generate_triton
-from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from testbed.machines import MACHINES
+from testbed.simulated_cuda import Gpu, Launch, trace_kernels
+from testbed.simulated_cuda.inductor import generate_triton
+from testbed.simulated_cuda.state import CONTEXT_BYTES
 
 CARD: Final = Gpu(memory_gib=24, has_values=False)
 BATCH_SIZE: Final = 32

@@ -14,18 +14,18 @@ from typing import Final, NamedTuple
 import torch
 
 from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import clip_gradient
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution, merge_updates
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.estimates.memory import RESIDENT
-from sentinel_market.train.models.layout import ParameterSpec, flat_size
-from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.models.layout import ParameterSpec, flat_size
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.merge import Contribution, merge_updates
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.engine.values.gradient import clip_gradient
+from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.estimates.placement import make_stage
+from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 
 _MEASURED_WEIGHTS: Final = 1 << 25
 _REPEATS: Final = 3

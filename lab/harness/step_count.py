@@ -17,16 +17,16 @@ from unittest.mock import patch
 
 import torch
 
+from sentinel_market.engine.compute import fusion
+from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute import fusion
-from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.models.architecture import with_architecture
-from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
-from tests.support.simulated_cuda.inductor import generate_triton, require_triton
+from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from testbed.simulated_cuda.inductor import generate_triton, require_triton
 
 SLOW_LAUNCH_SECONDS: Final = 30e-6
 """The time of a launch outside a CUDA graph that the benchmarks of sampling and of local training assume."""

@@ -77,8 +77,8 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 
     Exits with code 0 if the evidence proves a violation, and 6 if it does not.
     """
+    from sentinel_market.engine.compute.device import Devices
     from sentinel_market.node.evidence import judge_folder
-    from sentinel_market.train.compute.device import Devices
     from sentinel_market.verification.evidence_folder import read_case_file
 
     entry = read_case_file(folder)

@@ -33,7 +33,7 @@ _SHOWN_DIGITS: Final = 16
 def doctor(context: CommandContext, *, device: str | None, burn_in_minutes: float, no_compile: bool) -> int:
     """Check that a device repeats its bits, and measure its speed. Exits with code 2 on a problem."""
     prefer_role_packages()
-    from sentinel_market.train.compute.device import choose_device
+    from sentinel_market.engine.compute.device import choose_device
     from worker.device_check import check_compiled_kernels, check_device
 
     device = device or choose_device()
@@ -56,7 +56,7 @@ def _write_report(report: DeviceReport, path: Path) -> None:
 
 
 def _describe_device(report: DeviceReport) -> str:
-    from sentinel_market.train.compute.device import BACKENDS
+    from sentinel_market.engine.compute.device import BACKENDS
 
     backend = BACKENDS[report.native.kind]
     mark = "" if backend.is_tested else f" ({backend.label}, untested)"

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import click
 
-from sentinel_market.train.config.fields import COMMON, DATA, Option, get_options, read_config, validate_values
-from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
+from sentinel_market.engine.config.fields import COMMON, DATA, Option, get_options, read_config, validate_values
+from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.utils.errors import ConfigError
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}

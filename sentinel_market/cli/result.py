@@ -20,8 +20,8 @@ from sentinel_market.cli.common import (
     subcommand,
 )
 from sentinel_market.cli.options import OptionFlag, collect_values
-from sentinel_market.train.config.fields import get_options
-from sentinel_market.train.config.options import EVALUATE_OPTIONS, TrainOptions
+from sentinel_market.engine.config.fields import get_options
+from sentinel_market.train.options import EVALUATE_OPTIONS, TrainOptions
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -203,7 +203,7 @@ def push(context: CommandContext, folder: Path, repository: str, *, public: bool
 @_folder
 def add(context: CommandContext, folder: Path) -> None:
     """Add a local model to this machine's cache, so that its worker or verifier can use it."""
-    from sentinel_market.train.models.store import add_base_model
+    from sentinel_market.engine.models.store import add_base_model
 
     digest = add_base_model(folder)
     context.print_result({"digest": digest}, f"Added. This machine can now work on jobs with the model {digest[:16]}.")

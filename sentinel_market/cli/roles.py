@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sentinel_market.cli.common import CommandContext, combine_options
-from sentinel_market.train.compute.device import Devices, choose_device, describe_untested, is_cpu
+from sentinel_market.engine.compute.device import Devices, choose_device, describe_untested, is_cpu
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.

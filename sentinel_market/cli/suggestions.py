@@ -9,8 +9,8 @@ from typing import Final
 import click
 
 from sentinel_market.cli.options import ContinueCommand, TrainCommand
-from sentinel_market.train.config.fields import SYNONYMS, get_options
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.engine.config.fields import SYNONYMS, get_options
+from sentinel_market.train.options import TrainOptions
 
 _COMMANDS: Final = {
     "cancel": "job close",

@@ -15,8 +15,8 @@ from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.options import ContinueCommand, TrainCommand, collect_values
 from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.run_flags import RunFlags, add_run_flags
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError
 
 

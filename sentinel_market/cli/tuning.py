@@ -10,10 +10,10 @@ from typing import Any
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.prompts import confirm
 from sentinel_market.cli.run_flags import RunFlags
+from sentinel_market.engine.models.hub import HubUnreachableError
 from sentinel_market.train import tune
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.evaluation.task_metrics import choose_shown
-from sentinel_market.train.models.hub import HubUnreachableError
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.planning.continuation import EarlierRun
 from sentinel_market.train.planning.local import LocalPlan

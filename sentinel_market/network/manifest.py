@@ -15,11 +15,11 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
+from sentinel_market.engine.config.spec import ComputeClass, Digest, describe_errors
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.market import Address, Domain
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.train.config.spec import ComputeClass, Digest, describe_errors
 from sentinel_market.utils.amounts import TEST_CURRENCY, Currency, use_currency
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from sentinel_market.train.engine.self_test import run_self_test
+from sentinel_market.engine.conformance.self_test import run_self_test
 from sentinel_market.utils.errors import SentinelError, StoppedError
 
 log = logging.getLogger(__name__)

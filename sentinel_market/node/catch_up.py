@@ -14,19 +14,19 @@ from functools import partial
 from itertools import takewhile, tee
 from pathlib import Path
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.steps.checkpoint import Checkpoint, checkpoint_file_bytes
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.merge import apply_merged
+from sentinel_market.engine.steps.payloads import decode_gradient, decode_merged, max_update_bytes, merged_config
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
 from sentinel_market.protocol.rounds import count_paid_steps
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint, checkpoint_file_bytes
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import apply_merged
-from sentinel_market.train.engine.payloads import decode_gradient, decode_merged, max_update_bytes, merged_config
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
 

@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from sentinel_market.engine.compute.device import Devices
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, UpdateMessage, open_envelope
-from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.mapped import Blob
@@ -29,8 +29,8 @@ from sentinel_market.verification.evidence_folder import (
 )
 
 if TYPE_CHECKING:  # Downloading evidence needs no torch.
+    from sentinel_market.engine.steps.stage import Stage
     from sentinel_market.node.policy import ModelPolicy
-    from sentinel_market.train.engine.stage import Stage
     from sentinel_market.verification.judge import Ruling
 
 

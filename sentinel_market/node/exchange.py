@@ -19,6 +19,9 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.steps.episodes import NextParts, to_score_tensor
+from sentinel_market.engine.values.completions import Episode, LiveEpisodes, Prompts
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.node.session import JobSession
@@ -36,9 +39,6 @@ from sentinel_market.protocol.messages import (
     digest_answer,
 )
 from sentinel_market.protocol.signing import is_signed_by
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts
-from sentinel_market.train.engine.episodes import NextParts, to_score_tensor
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, RewardError
 from sentinel_market.utils.mapped import Blob

@@ -1,6 +1,6 @@
 """Run a job's model in a child process, in the job's compute class, with a timeout and (on a CPU) a memory limit.
 
-Workers and verifiers open a `JobProcess`, and pass its `stages` to the functions of `train.engine.step`. The child
+Workers and verifiers open a `JobProcess`, and pass its `stages` to the functions of `engine.steps.step`. The child
 runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
 """
 
@@ -20,24 +20,24 @@ from typing import Final, Self, TypeVar
 
 from torch import Tensor
 
+from sentinel_market.engine.compute.classes import portable_class, probe_native_class
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.conformance.self_test import COMPILE_SECONDS, require_implementation, run_self_test
+from sentinel_market.engine.models.layout import ParameterSpec
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.completions import Completions, LiveEpisodes
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.estimates.workload import download_bytes
 from sentinel_market.node import rank
 from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
-from sentinel_market.train.compute.classes import portable_class, probe_native_class
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.completions import Completions, LiveEpisodes
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.estimates.memory import RESIDENT
-from sentinel_market.train.estimates.workload import download_bytes
-from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.files import require_working_disks
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated

@@ -14,19 +14,13 @@ from typing import Final
 
 import torch
 
-from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
-from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.job_process import list_classes, native_class
-from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
-from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
-from sentinel_market.train.compute.classes import apply_settings
-from sentinel_market.train.compute.device import Devices, find_backend, free_device_memory, is_cpu
-from sentinel_market.train.config.hardware import Hardware
-from sentinel_market.train.engine.self_test import run_self_test
-from sentinel_market.train.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
-from sentinel_market.train.models.store import usable_disk_bytes
-from sentinel_market.train.planning.speed import (
+from sentinel_market.engine.compute.classes import apply_settings
+from sentinel_market.engine.compute.device import Devices, find_backend, free_device_memory, is_cpu
+from sentinel_market.engine.conformance.self_test import run_self_test
+from sentinel_market.engine.models.store import usable_disk_bytes
+from sentinel_market.estimates.hardware import Hardware
+from sentinel_market.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
+from sentinel_market.estimates.speed import (
     check_graphs,
     measure_disk_speed,
     measure_in_child,
@@ -34,6 +28,12 @@ from sentinel_market.train.planning.speed import (
     measure_speeds,
     time_fastest_run,
 )
+from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.job_process import list_classes, native_class
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
+from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import cache_folder, lock_file, write_atomically

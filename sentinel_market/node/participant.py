@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.compute.device import Devices
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.funds import keeping_gas_filled
@@ -24,7 +25,6 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.errors import (
     ConfigError,
 )

@@ -13,15 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection
+from sentinel_market.engine.models.architecture import normalize_architecture
+from sentinel_market.engine.models.base_model import with_config
+from sentinel_market.engine.models.hub import HubUnreachableError, download_small_files, is_served_without_token
+from sentinel_market.engine.models.store import is_public_model
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.protocol.costs.storage import temporary_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
-from sentinel_market.train.config.spec import ComputeClass, ModelSection
-from sentinel_market.train.models.architecture import normalize_architecture
-from sentinel_market.train.models.base_model import with_config
-from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
-from sentinel_market.train.models.store import is_public_model
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import describe_shortage

@@ -16,33 +16,33 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from sentinel_market.node.estimates.memory import list_memory_plans
-from sentinel_market.node.policy import ModelPolicy, require_public_model
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute.classes import (
+from sentinel_market.engine.compute.classes import (
     apply_settings,
     class_fields,
     identify_class,
     portable_class,
     portable_fields,
 )
-from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device, use_loopback
-from sentinel_market.train.compute.fusion import Implementation
-from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.checks import require_trainable_spec
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.layer_runner import LayerRunner
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.placement import make_stage, require_free_memory
-from sentinel_market.train.engine.self_test import enter_implementation
-from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.estimates.memory import MemoryPlan
-from sentinel_market.train.models.architecture import require_valid_architecture
-from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.engine.compute.device import find_backend, free_device_memory, is_cpu, require_device, use_loopback
+from sentinel_market.engine.compute.fusion import Implementation
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.conformance.self_test import enter_implementation
+from sentinel_market.engine.layers.layer_runner import LayerRunner
+from sentinel_market.engine.models.architecture import require_valid_architecture
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.models.layout import ParameterSpec
+from sentinel_market.engine.stages.checks import require_trainable_spec
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.memory import MemoryPlan, needs_activation_checkpointing, rank_device_bytes
+from sentinel_market.estimates.placement import make_stage, require_free_memory
+from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.node.policy import ModelPolicy, require_public_model
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import limit_memory
 from sentinel_market.utils.logs import start_logging
@@ -142,7 +142,7 @@ def list_rank_plans(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 
     plans = list_memory_plans(spec, on_gpu=not on_cpu, is_verifier=role == "verifier")
     if num_ranks == 1:
         return plans
-    from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
+    from sentinel_market.engine.stages.sharding import require_shardable
 
     require_shardable(spec.model, num_ranks, tensor_parallel=spec.compute_class.tensor_parallel > 1)
     rank_bytes = rank_device_bytes(spec, num_ranks) * (1 if role == "worker" else spec.parallelism.stages)
@@ -169,9 +169,10 @@ def build_stage(
     """
     reuse_freed_memory(of_any_size=is_cpu(_device) or not spec.is_swarm)  # A CPU also allocates activations.
     if dist.is_initialized():
-        from sentinel_market.train.engine.sharding import ShardedStage
+        from sentinel_market.engine.stages.sharding import ShardedStage
 
-        _stages[stage] = ShardedStage(spec, stage, _device)
+        recomputes = needs_activation_checkpointing(spec, stage)
+        _stages[stage] = ShardedStage(spec, stage, _device, checkpoint_activations=recomputes)
     else:
         keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
         max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
@@ -191,7 +192,7 @@ def _count_kept_passes(spec: JobSpec, stage: int) -> int:
     return max(0, spare) // (8 * memory.kept_pass_bytes(spec, stage))
 
 
-# The remaining functions are the methods of `train.engine.stage.Stage`. Only the first rank returns a flat vector.
+# The remaining functions are the methods of `engine.steps.stage.Stage`. Only the first rank returns a flat vector.
 # `key` is the index of the stage, or `PORTABLE_KEY`.
 
 

@@ -18,8 +18,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     STRICT,
     ComputeClass,
     Digest,
@@ -28,6 +27,7 @@ from sentinel_market.train.config.spec import (
     TrainSpec,
     describe_errors,
 )
+from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 

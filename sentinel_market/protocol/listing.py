@@ -11,11 +11,11 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
+from sentinel_market.engine.config.spec import ComputeClass, Digest
+from sentinel_market.estimates.hardware import MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address
 from sentinel_market.protocol.messages import PrintableText
-from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
-from sentinel_market.train.config.spec import ComputeClass, Digest
 from sentinel_market.utils.blobs import JsonModel
 
 ANY_SUBMITTER: Final = "*"

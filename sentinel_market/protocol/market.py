@@ -13,9 +13,9 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, with_config
 
+from sentinel_market.engine.config.spec import STRICT, Digest
 from sentinel_market.protocol.job import RoundKind, SoloKind, SwarmKind
 from sentinel_market.protocol.signing import keccak256
-from sentinel_market.train.config.spec import STRICT, Digest
 
 MAX_SLOTS: Final = 4096
 MAX_IDLE_SECONDS: Final = 86_400

@@ -25,6 +25,8 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
+from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES, StepMetrics, ValidationPoint
+from sentinel_market.engine.config.spec import PPM, STRICT, Digest
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.market import (
     MAX_SLOTS,
@@ -37,8 +39,6 @@ from sentinel_market.protocol.market import (
     Uint32,
 )
 from sentinel_market.protocol.signing import SigningKey, recover
-from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES, StepMetrics, ValidationPoint
-from sentinel_market.train.config.spec import PPM, STRICT, Digest
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls

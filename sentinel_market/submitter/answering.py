@@ -13,6 +13,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, NoReturn
 
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.episodes import NextParts, Responder, play_episodes
+from sentinel_market.engine.steps.inputs import train_batch, validation_batch
+from sentinel_market.engine.values.completions import Episode, LiveEpisodes, Prompts, join_parts
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -33,11 +38,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import max_unrecorded_steps
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts, join_parts
-from sentinel_market.train.engine.episodes import EnvironmentResponder, NextParts, Responder, play_episodes
-from sentinel_market.train.engine.inputs import train_batch, validation_batch
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError, TransactionRejectedError
 

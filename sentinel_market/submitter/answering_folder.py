@@ -13,6 +13,8 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
+from sentinel_market.engine.config.rewards import as_reward
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.protocol.job import JobSpec
@@ -20,12 +22,10 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering import Answerer
 from sentinel_market.submitter.store import JobStore
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.rewards import as_reward
-from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.sampling import reload_code
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.errors import ConfigError, RewardError
 from sentinel_market.utils.files import expand_path, lock_file, write_atomically
 

@@ -59,8 +59,8 @@ from sentinel_market.submitter.quoting.verifiers import order_by_load
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.submitter.tokenizer import fetch_sources
-from sentinel_market.train.config.keywords import require_model_name
 from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.keywords import require_model_name
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
 from sentinel_market.train.planning.continuation import read_earlier_run, require_unchanged_base

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.engine.config.spec import PPM, ComputeClass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause
@@ -43,8 +45,6 @@ from sentinel_market.submitter.records import (
     read_metrics,
     read_recorded_metrics,
 )
-from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
-from sentinel_market.train.config.spec import PPM, ComputeClass
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records, is_convicted

@@ -9,11 +9,11 @@ from typing import Annotated, Final
 
 from pydantic import BeforeValidator, Field
 
+from sentinel_market.engine.config.fields import option
+from sentinel_market.engine.config.spec import Steps
 from sentinel_market.protocol import job
 from sentinel_market.protocol.pool import MAX_TITLE_LENGTH
-from sentinel_market.train.config.fields import option
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import Steps
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError
 
 MAX_VERIFIERS: Final = 7

@@ -10,6 +10,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
@@ -20,7 +21,6 @@ from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verif
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
-from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.utils.errors import MalformedError, RecoverableError

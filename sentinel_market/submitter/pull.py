@@ -12,6 +12,16 @@ from pathlib import Path
 from safetensors import SafetensorError
 from torch import Tensor
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.metrics import find_best
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.models.architecture import require_valid_architecture
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.payloads import decode_completions, max_update_bytes
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.values.completions import Completions
 from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
@@ -20,18 +30,8 @@ from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, list_signers
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.metrics import find_best
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.payloads import decode_completions, max_update_bytes
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.models.architecture import require_valid_architecture
-from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import (
     atomic_folder,

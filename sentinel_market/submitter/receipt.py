@@ -10,13 +10,13 @@ from typing import Annotated, Final
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from sentinel_market.engine.config.spec import Digest, StartSection
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, LinkMessage
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
 from sentinel_market.submitter.options import MAX_VERIFIERS
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
-from sentinel_market.train.config.spec import Digest, StartSection
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import format_count

@@ -11,10 +11,10 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from sentinel_market.engine.config.metrics import StepMetrics, average_metrics
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, number_step
-from sentinel_market.train.config.metrics import StepMetrics, average_metrics
 from sentinel_market.utils.text import short_address
 
 StepId = tuple[int, int]

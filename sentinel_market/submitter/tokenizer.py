@@ -12,9 +12,9 @@ from typing import Annotated
 
 from pydantic import Field
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.job import MAX_TOKENIZER_BYTES
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.tokenizer_files import SHARED_SETTINGS_FILE, TOKEN_NAME

@@ -12,6 +12,9 @@ from typing import Final
 
 from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixed
 
+from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.engine.corpus.shards import ShardError, has_local_shards, open_local_shards
+from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.network.transport.progress import show_transfer
@@ -21,9 +24,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
-from sentinel_market.train.config.spec import StartSection
-from sentinel_market.train.data.shards import ShardError, has_local_shards, open_local_shards
-from sentinel_market.train.engine.inputs import list_remaining_shards, list_shards, read_corpus
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError

@@ -18,9 +18,9 @@ from sentinel_market.submitter.client import Client, JobRefusedError
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import Quote
-from sentinel_market.train.config.keywords import keyword_errors
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
+from sentinel_market.train.keywords import keyword_errors
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
 from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, RewardError, SentinelError

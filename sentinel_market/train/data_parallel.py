@@ -32,15 +32,15 @@ from typing import Any, Final, cast
 import torch.distributed as dist
 from torch import Tensor
 
-from sentinel_market.train.compute.device import find_backend, is_cpu, use_loopback
-from sentinel_market.train.config.metrics import StepMetrics
+from sentinel_market.engine.compute.device import find_backend, is_cpu, use_loopback
+from sentinel_market.engine.config.metrics import StepMetrics
+from sentinel_market.engine.conformance.self_test import prepare_child
+from sentinel_market.engine.steps.episodes import MakeResponder, NextParts, Responder
+from sentinel_market.engine.steps.inputs import read_corpus
+from sentinel_market.engine.steps.step import StepCallback
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.completions import Episode, LiveEpisodes
 from sentinel_market.train.device_trainer import DeviceTrainer, ReplicaUpdate, StageGradients, TrainerSetup
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.completions import Episode, LiveEpisodes
-from sentinel_market.train.engine.episodes import MakeResponder, NextParts, Responder
-from sentinel_market.train.engine.inputs import read_corpus
-from sentinel_market.train.engine.self_test import prepare_child
-from sentinel_market.train.engine.step import StepCallback
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, ask_parent
 from sentinel_market.utils.mapped import Blob

@@ -13,26 +13,26 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
-from sentinel_market.train.compute.classes import class_settings, restart_threads
-from sentinel_market.train.compute.device import is_cpu
-from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.train.config.metrics import StepMetrics
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.episodes import MakeResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.layer_runner import LayerRunner
-from sentinel_market.train.engine.merge import Contribution, merge_round
-from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.payloads import encode_merged
-from sentinel_market.train.engine.placement import make_stage, require_free_memory
-from sentinel_market.train.engine.self_test import check_optimizer, enter_implementation, require_implementation
-from sentinel_market.train.engine.step import StepCallback, compute_pipeline_updates, join_stage_updates
-from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
+from sentinel_market.engine.compute.classes import class_settings, restart_threads
+from sentinel_market.engine.compute.device import is_cpu
+from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.engine.config.metrics import StepMetrics
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.conformance.self_test import check_optimizer, enter_implementation, require_implementation
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.layers.layer_runner import LayerRunner
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.merge import Contribution, merge_round
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.payloads import encode_merged
+from sentinel_market.engine.steps.step import StepCallback, compute_pipeline_updates, join_stage_updates
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
+from sentinel_market.engine.values.completions import Completions
+from sentinel_market.estimates.memory import MemoryPlan, with_device_optimizer
+from sentinel_market.estimates.placement import make_stage, require_free_memory
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.mapped import Blob

@@ -19,20 +19,20 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint, average_metrics, find_best
-from sentinel_market.train.config.spec import Precision, SamplingSection, TrainSpec
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, average_metrics, find_best
+from sentinel_market.engine.config.rewards import TrainerState
+from sentinel_market.engine.config.spec import Precision, SamplingSection, TrainSpec
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.steps.inputs import validation_batch
+from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
+from sentinel_market.engine.values.completions import Completions, Prompts
+from sentinel_market.engine.values.precision import DTYPES
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.train.data_parallel import Peers
 from sentinel_market.train.device_trainer import DeviceTrainer, TrainerSetup
-from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.inputs import validation_batch
-from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.engine.step import ValidationMetrics, evaluate
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
-from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import atomic_folder, prepare_base, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
@@ -41,7 +41,7 @@ from sentinel_market.train.output.store import read_verified_file
 from sentinel_market.train.planning.local import LocalPlan, plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
-from sentinel_market.train.rewards.inputs import TrainerState
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError, SentinelError
 from sentinel_market.utils.files import lock_file, write_atomically

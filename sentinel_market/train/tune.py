@@ -17,12 +17,12 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from sentinel_market.train.config.keywords import keyword_errors, require_model_name
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
+from sentinel_market.train.keywords import keyword_errors, require_model_name
 from sentinel_market.train.loop import LocalRun, plan_or_resume
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.curve import read_curves
 from sentinel_market.train.output.folder import (
     delete_result,

@@ -13,5 +13,5 @@ A step passes through these modules in this order. `verifier.steps.checker` call
 
 A passed audit leaves a proof (`proofs`), and `ledger` compares the proofs with the audits that each verifier owes.
 `qualifying` defines the step with which a new worker shows that its machine reproduces the compute class.
-`ema_log` keeps the EMA check's metrics for plots. Tensor shapes use the letters of `sentinel_market.train.engine`.
+`ema_log` keeps the EMA check's metrics for plots. Tensor shapes use the letters of `sentinel_market.engine`.
 """

@@ -1,7 +1,7 @@
 """The audit replays a step with the worker's own functions, and compares digests with no tolerance.
 
-The replay must run in the worker's compute class (see `train.compute.classes`), and costs as much as the step itself.
-Only sampling can be cheaper to check, in the portable class (see `train.engine.sampling`).
+The replay must run in the worker's compute class (see `engine.compute.classes`), and costs as much as the step itself.
+Only sampling can be cheaper to check, in the portable class (see `engine.layers.sampling`).
 
 An audit asks the submitter nothing. The replay takes the scores and the environment's tokens from the signed update.
 """
@@ -15,16 +15,16 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.episodes import ScriptedResponder
+from sentinel_market.engine.steps.pipeline import boundary_shape, decode_published
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import StepCallback, Update, compute_update, run_passes
+from sentinel_market.engine.values.arrays import iter_chunks, make_vector
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.gradient import present_tensors
+from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.engine.arrays import iter_chunks, make_vector
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import ScriptedResponder
-from sentinel_market.train.engine.gradient import present_tensors
-from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import StepCallback, Update, compute_update, run_passes
-from sentinel_market.train.engine.tensors import NonFiniteError, digest_tensors
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.rules import require_valid_claim
 

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.engine.models.layout import ParameterSpec
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 
 NUM_CHANNELS: Final = 16
 

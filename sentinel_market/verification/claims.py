@@ -14,13 +14,13 @@ import blake3
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.engine.values.tensors import digest_tensors, with_prefix
 from sentinel_market.protocol.messages import ClaimDigests
-from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update
-from sentinel_market.train.engine.tensors import digest_tensors, with_prefix
 
 
 @dataclass(frozen=True)

@@ -33,8 +33,8 @@ from statistics import median
 import numpy as np
 from torch import Tensor
 
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.verification.ema_metrics import (
     METRICS,
     Baseline,

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from sentinel_market.train.engine.batches import Batch, LocalSteps, Microbatch
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update
-from sentinel_market.train.engine.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
+from sentinel_market.engine.values.completions import Completions, Prompts
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, claim_tensors, merge_groups

@@ -16,10 +16,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.config.boundaries import boundary_bytes
+from sentinel_market.engine.config.spec import Digest, ModelSection, TrainingSection
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.market import Report
-from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.config.spec import Digest, ModelSection, TrainingSection
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.mapped import Blob, read_mapped

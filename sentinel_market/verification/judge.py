@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report, pad_address
 from sentinel_market.protocol.messages import (
@@ -29,8 +31,6 @@ from sentinel_market.protocol.messages import (
     open_envelope,
 )
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.cases import derive_replay_key

@@ -22,11 +22,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.steps.merge import Contribution
+from sentinel_market.engine.values.batches import Batch, make_batch
 from sentinel_market.protocol.limits import MAX_PROBED_UPDATES, MIN_PROBED_ROWS, PROBED_SHARE
-from sentinel_market.train.data.corpus import Sequences
-from sentinel_market.train.engine.batches import Batch, make_batch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, STEP_EXPONENT, EmaFlag
 from sentinel_market.verification.ema_metrics import TensorStream
 

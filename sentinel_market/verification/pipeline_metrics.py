@@ -20,13 +20,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.train.data.corpus import IGNORED, token_ids
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update
-from sentinel_market.train.models.store import load_stored_tensor
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
+from sentinel_market.engine.models.store import load_stored_tensor
+from sentinel_market.engine.steps.pipeline import boundary_shape, decode_published
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.verification.checksum import Boundary, GradientChecksum, has_checksum
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_metrics import TensorStream, TensorSummary, sample_rows

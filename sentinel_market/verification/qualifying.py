@@ -14,19 +14,19 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.boundaries import Direction
-from sentinel_market.train.config.spec import SamplingSection, TrainSpec
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.codecs.boundaries import get_codec
-from sentinel_market.train.engine.completions import Prompts
-from sentinel_market.train.engine.episodes import ScriptedResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.objectives.grpo import QUALIFYING_INDEX
-from sentinel_market.train.engine.pipeline import boundary_shape
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.models.initialization import seeded_normals
+from sentinel_market.engine.config.boundaries import Direction
+from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.models.initialization import seeded_normals
+from sentinel_market.engine.steps.episodes import ScriptedResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.objectives.grpo import QUALIFYING_INDEX
+from sentinel_market.engine.steps.pipeline import boundary_shape
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.codecs.boundaries import get_codec
+from sentinel_market.engine.values.completions import Prompts
 from sentinel_market.verification.claims import StepClaim
 
 QUALIFYING_BATCHES: Final = range(1)

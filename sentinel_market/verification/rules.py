@@ -11,18 +11,18 @@ from dataclasses import asdict
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.boundaries import Shape
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
+from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.steps.pipeline import boundary_shape
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets
+from sentinel_market.engine.values.codecs.boundaries import BoundaryCodec, get_codec
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE
+from sentinel_market.engine.values.tensors import require_tensor
 from sentinel_market.protocol.messages import ClaimDigests
-from sentinel_market.train.config.boundaries import Shape
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.data.corpus import IGNORED, token_ids
-from sentinel_market.train.engine.batches import Batch, LocalSteps, count_targets
-from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
-from sentinel_market.train.engine.pipeline import boundary_shape
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.tensors import require_tensor
 from sentinel_market.utils.errors import MalformedError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 

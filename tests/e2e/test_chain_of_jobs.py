@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors
+from testbed.models import write_model, write_peft_adapter
+from testbed.network import PASSWORD, LabNetwork
 from tests.e2e.test_tune import sentinel
-from tests.support.models import write_model, write_peft_adapter
 from tests.unit.submitter.support import chat_rows, write_rows
 from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
 

@@ -28,11 +28,11 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import RecoverableError
+from testbed.localnet import UNIT
 from tests.support.chaos.machines import WORKERS, Machine
 from tests.support.chaos.network import SERVICES, ChaosNetwork, run_chaos_network, wait_for
 from tests.support.chaos.schedule import JOBS, Disturbance, draw_schedule
 from tests.support.command_line import PASSWORD
-from tests.support.localnet import UNIT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(1800)]
 

@@ -20,12 +20,12 @@ import pytest
 
 from lab.bench.seeds import describe_runs
 from lab.demo.summary import Summary, find_failures
-from lab.harness.network import PASSWORD
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.utils.amounts import parse_amount
+from testbed.network import PASSWORD
 from tests.support.command_line import CommandLine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]

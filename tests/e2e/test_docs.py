@@ -21,11 +21,11 @@ import click
 import pytest
 
 from sentinel_market.cli.main import cli
+from sentinel_market.engine.models.folder import describe_folder
+from sentinel_market.engine.models.store import add_base_model, mark_public
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.models.folder import describe_folder
-from sentinel_market.train.models.store import add_base_model, mark_public
 from sentinel_market.utils.settings import environment_without_settings
-from tests.support.models import write_model
+from testbed.models import write_model
 from tests.support.pages import Step, Terminal, read_steps
 from tests.support.shared_network import assert_no_verifier_has_crashed
 from tests.support.tutorial import TUTORIAL

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from transformers import AutoConfig
 
-from lab.harness.ports import find_free_port
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
-from tests.support.models import write_model
+from testbed.models import write_model
+from testbed.ports import find_free_port
+from testbed.simulated_cuda import Gpu, gpu_environment
 from tests.support.shared_network import assert_no_verifier_has_crashed
-from tests.support.simulated_cuda import Gpu, gpu_environment
 from tests.unit.lab.test_examples import EXAMPLES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.timeout(900)]

@@ -15,21 +15,21 @@ import psutil
 import pytest
 
 from lab.bench.programs import VERIFIER, make_spec, post_job, process_tree
-from lab.harness.corpus import small_llama, standard_library
-from lab.harness.network import PASSWORD, SUBMITTER, LabNetwork
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.merge import Contribution, merge_round
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.estimates.placement import make_stage
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.merge import Contribution, merge_round
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.estimates.memory import RESIDENT
+from testbed.corpus import small_llama, standard_library
+from testbed.network import PASSWORD, SUBMITTER, LabNetwork
 from tests.support.breakpoints import MEASURED_MARK
 
 pytestmark = [

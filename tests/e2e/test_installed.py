@@ -20,7 +20,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from lab.harness.ports import find_free_port
+from testbed.ports import find_free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.wheel, pytest.mark.timeout(1200)]
 ROOT = Path(__file__).parents[2]

@@ -20,17 +20,18 @@ import torch
 
 from lab.bench import churn
 from lab.bench.programs import post_job
-from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.utils.errors import CoordinatorUnavailableError
-from tests.integration.programs.checks import build_stages, train_honestly
-from tests.support.market import make_spec
-from tests.support.models import chats, load_test_model, write_model
+from testbed.honest import build_stages
+from testbed.market import make_spec
+from testbed.models import chats, load_test_model, write_model
+from testbed.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
+from tests.integration.programs.checks import train_honestly
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from lab.harness.network import SUBMITTER, LabNetwork
 from sentinel_market.submitter import Client, Options
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.record import read_record
+from testbed.models import write_model
+from testbed.network import SUBMITTER, LabNetwork
 from tests.e2e.test_tune import sentinel
-from tests.support.models import write_model
 from tests.unit.submitter.support import chat_rows, write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(1500)]

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 import sentinel_market
-from lab.harness.network import LabNetwork
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.weights import ADAPTER_FILE
 from sentinel_market.train.planning.tiny_model import tiny_model
+from testbed.models import write_model
+from testbed.network import LabNetwork
+from testbed.simulated_cuda import Gpu, gpu_environment
 from tests.support.command_line import BackgroundCommand
-from tests.support.models import write_model
-from tests.support.simulated_cuda import Gpu, gpu_environment
 from tests.unit.submitter.support import chat_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1800)]

@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from lab.harness.forking import ModuleProgram, PreloadedSupervisor
 from sentinel_market.utils.supervisor import Supervisor, describe_log
+from testbed.forking import ModuleProgram, PreloadedSupervisor
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(600)]
 
@@ -46,9 +46,7 @@ def supervisor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]
     (folder / "worker.py").write_text("raise SystemExit('a file in the current folder has hidden the package')")
     path = os.pathsep.join(filter(None, (str(modules), os.environ.get("PYTHONPATH"))))
     environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "2", "MKL_DYNAMIC": "FALSE"}
-    with closing(
-        PreloadedSupervisor(folder / "log", environment, preload="lab.harness.preload", cwd=folder)
-    ) as supervisor:
+    with closing(PreloadedSupervisor(folder / "log", environment, preload="testbed.preload", cwd=folder)) as supervisor:
         yield supervisor
 
 

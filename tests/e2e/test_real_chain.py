@@ -15,8 +15,6 @@ from pathlib import Path
 import httpx
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.abis import encode_creation
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
@@ -26,8 +24,10 @@ from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.network.testnet.tools import find_anvil
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error
+from testbed.jobs_on_chain import encode_calldata
+from testbed.local_chain import LocalChain
+from testbed.ports import find_free_port
 from tests.support.command_line import PASSWORD, CommandLine
-from tests.support.jobs_on_chain import encode_calldata
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(900)]
 DATA = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"

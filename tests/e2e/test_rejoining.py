@@ -10,13 +10,13 @@ from dataclasses import replace
 import pytest
 
 from lab.bench.programs import make_spec, process_tree, run_job
-from lab.harness.corpus import small_llama
-from lab.harness.machines import MACHINES
 from sentinel_market.node.estimates.machines import workload_on
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.swarm import add_rounds
+from testbed.corpus import small_llama
+from testbed.machines import MACHINES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(900)]
 

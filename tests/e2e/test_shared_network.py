@@ -11,18 +11,18 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from lab.harness.ports import find_free_port
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.process import BLOCKED_PORTS
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import is_loopback, load_settings
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.localnet import UNIT, TestNetwork, new_key
+from testbed.ports import find_free_port
+from testbed.small_job import make_spec
 from tests.support.command_line import CommandLine
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, TestNetwork, new_key
 from tests.support.shared_network import COORDINATOR_ONLY, SharedNetwork, run_shared_network
-from tests.unit.coordinator.support import make_spec
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

@@ -13,14 +13,14 @@ import pytest
 
 from lab.bench.paper_jobs import Setup, UnverifiedRun, list_replacements
 from lab.bench.programs import post_job
-from lab.harness.machines import MACHINES
-from lab.harness.network import WITHOUT_FEES, LabNetwork
-from lab.harness.threads import Serve, run_threads
+from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage, ValidationLossMessage
-from sentinel_market.train.compute.classes import class_settings
+from testbed.machines import MACHINES
+from testbed.network import WITHOUT_FEES, LabNetwork
+from testbed.threads import Serve, run_threads
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer

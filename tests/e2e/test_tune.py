@@ -16,20 +16,20 @@ from click.testing import CliRunner
 
 import sentinel_market
 from lab.bench.peft_loop import PeftLoop
-from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.cli.main import cli
-from sentinel_market.train.config.fields import read_config
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.engine.config.fields import read_config
+from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.steps.inputs import train_batch, training_config
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.tune import plan_run
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.startup import with_deterministic_settings
-from tests.support.models import to_state_dict, write_model
+from testbed.models import to_state_dict, write_model
+from testbed.network import PASSWORD, LabNetwork
 from tests.support.quantized import write_wide_model
 from tests.unit.submitter.support import chat_rows, write_rows
 

@@ -22,14 +22,14 @@ from click.testing import CliRunner
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
 import sentinel_market
-from lab.harness.network import LabNetwork
-from lab.harness.ports import find_free_port
 from sentinel_market.cli.main import cli
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE
+from testbed import agents
+from testbed.network import LabNetwork
+from testbed.ports import find_free_port
 from tests.e2e.test_tune import sentinel
-from tests.support import agents
 from tests.unit.submitter.support import write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
@@ -231,7 +231,7 @@ def test_job_watch_answers_also_without_the_wallet(machine, monkeypatch):
 
 STUCK_GAME = """
 import os, pathlib, time
-from tests.support.agents import Guess
+from testbed.agents import Guess
 
 class Game(Guess):
     def guess(self, number: int) -> str:

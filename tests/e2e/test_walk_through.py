@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from testbed.localnet import UNIT
 from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
-from tests.support.localnet import UNIT
 from tests.support.shared_network import run_shared_network
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from sentinel_market.protocol.job import JobSpec
-from tests.support.localnet import LocalNet, run_localnet
+from testbed.localnet import LocalNet, run_localnet
 from verifier.rounds.decision import Outlook, RoundSummary
 from verifier.rounds.swarm import SwarmRound
 

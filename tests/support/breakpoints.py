@@ -24,8 +24,8 @@ from tests.support.streaming import admit_streamed
 
 MEASURED_MARK: Final = "own cosines"
 BREAKPOINTS: Final = {
-    "loss check": "sentinel_market.train.engine.merge.make_loss_check",
-    "outer step": "sentinel_market.train.engine.merge.make_vector",
+    "loss check": "sentinel_market.engine.steps.merge.make_loss_check",
+    "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.steps.inbox.store_blob",
     "pseudo-gradient": "worker.trainer.StageTrainer.read_weights",
 }

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.output.blobs import decode_checkpoints, read_checkpoint_blobs
 
 

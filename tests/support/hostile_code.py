@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import torch
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.node import rank
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
 
 
 def raise_overflow() -> None:

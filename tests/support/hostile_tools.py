@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.support.tool_templates import tokenizer_json, tool_tokenizer
+from testbed.tool_templates import tokenizer_json, tool_tokenizer
 
 HONEST_TOKENIZER = tokenizer_json(tool_tokenizer())
 _MODEL = json.loads(HONEST_TOKENIZER)["model"]

@@ -27,8 +27,8 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.status import Awaited, State, Status
 from sentinel_market.verification.cases import prove_replay
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import ScriptedJob
+from testbed.in_memory import JOB
+from testbed.scripted_job import ScriptedJob
 
 
 class LyingVerifier:

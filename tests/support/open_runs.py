@@ -9,9 +9,9 @@ from typing import Any
 from sentinel_market.network.chain.structs import encode_terms
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.pool import Proposal
-from tests.support.jobs_on_chain import make_terms
-from tests.support.localnet import Party, TestNetwork
-from tests.unit.coordinator.support import make_spec
+from testbed.jobs_on_chain import make_terms
+from testbed.localnet import Party, TestNetwork
+from testbed.small_job import make_spec
 
 TOKENIZER = TokenizerSection(digest="7" * 64, size=100)
 PROPOSAL = Proposal(title="A small model", about="For tests.", sources=("chats",))

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from lab.harness.ports import find_free_port
+from testbed.ports import find_free_port
 
 _COMMENT_OR_BLOCK = re.compile(
     r"^<!-- (?P<instruction>not run|save as|run|press|wait for): (?P<argument>[^\n]+) -->$"

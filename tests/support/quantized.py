@@ -10,8 +10,8 @@ from unittest.mock import patch
 import torch
 from safetensors.torch import load_file, save_file
 
-from sentinel_market.train.config.spec import ModelSection
-from tests.support.models import ALL_CONFIGS, load_test_model, write_model
+from sentinel_market.engine.config.spec import ModelSection
+from testbed.models import ALL_CONFIGS, load_test_model, write_model
 
 _WIDE_SIZES = {
     **dict.fromkeys(("hidden_size", "intermediate_size"), 128),

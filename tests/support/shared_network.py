@@ -13,12 +13,12 @@ from pathlib import Path
 
 import psutil
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.bootstrap import list_own_verifiers
 from sentinel_market.network.hosting.options import resolve_options
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.utils.settings import environment_without_settings
+from testbed.local_chain import LocalChain
+from testbed.ports import find_free_port
 
 COORDINATOR_ONLY = ("--verifier", "0x" + "11" * 20)
 """With these options only the chain and the coordinator run. That saves the start of torch."""

@@ -9,23 +9,24 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.initialization import seeded_normals
+from sentinel_market.engine.stages.checks import require_trainable_spec
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.step import evaluate, train_pipeline_step
+from sentinel_market.engine.values.gradient import present_tensors
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.checks import require_trainable_spec
-from sentinel_market.train.engine.gradient import present_tensors
-from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
-from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.engine.step import evaluate, train_pipeline_step
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.models.families import get_family
-from sentinel_market.train.models.initialization import seeded_normals
-from tests.support.models import chats, make_job_spec, pairs, with_corpus
+from sentinel_market.train.rewards.responder import EnvironmentResponder
+from testbed.models import chats, make_job_spec, pairs, with_corpus
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 
 # With so many rewards, some completion of a group is better than another, and there is a gradient.
 _REWARDS = tuple(Reward(kind="contains", text=str(digit), weight=2**digit / 255) for digit in range(8))
@@ -57,7 +58,9 @@ class TinyJob:
         batch = train_batch(spec, self.corpus, 0, 0)
         if self.has_reference_adapter:
             batch = replace(batch, reference_adapter=_noise("reference", len(starts[0].weights)))
-        ends, update = train_pipeline_step(stages, starts, batch, config=config, position=0)
+        ends, update = train_pipeline_step(
+            stages, starts, batch, config=config, position=0, make_responder=EnvironmentResponder
+        )
 
         results = {"first moment": torch.cat([end.first_moment for end in ends])}
         for index, output in enumerate(update.outputs):
@@ -66,7 +69,9 @@ class TinyJob:
             results |= {f"sampled {name}": tensor for name, tensor in vars(update.completions).items()}
         if spec.training.eval_sequences:
             weights = [start.weights for start in starts]
-            metrics = evaluate(stages, weights, validation_batch(spec, self.corpus), config=config)
+            metrics = evaluate(
+                stages, weights, validation_batch(spec, self.corpus), config=config, make_responder=EnvironmentResponder
+            )
             validation = metrics.loss if config.sampling is None else metrics.reward
             results["validation loss"] = torch.tensor(validation, dtype=torch.float64)
         return results

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.estimates.memory import MemoryPlan
 from sentinel_market.node import rank
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.estimates.memory import MemoryPlan
 
 
 def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import IGNORED, token_ids
-from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inner_optimizer import InnerOptimizer
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.models.layout import ParameterSpec, get_parameter_specs
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
+from sentinel_market.engine.models.layout import ParameterSpec, get_parameter_specs
+from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 
 class ToyModel(Stage):
@@ -24,7 +24,7 @@ class ToyModel(Stage):
 
     Each element of the bias is a sum of trained weights. The embedding, which is also the head, is random and frozen.
     So a step depends on the weights, the batch and the neighbours' tensors, and has a true gradient.
-    It knows only SFT. `tests/unit/train/engine/test_stage.py` tests it beside `StageModel`.
+    It knows only SFT. `tests/unit/engine/steps/test_stage.py` tests it beside `StageModel`.
 
     Args:
         portable: Stands in for the portable class, by giving other bits.

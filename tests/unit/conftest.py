@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.train.config.spec import ModelSection
-from tests.support.models import load_test_model
+from sentinel_market.engine.config.spec import ModelSection
+from testbed.models import load_test_model
 from tests.support.toy_model import ToyModel
 
 _build_toy_model = cache(ToyModel)
@@ -40,7 +40,7 @@ def full(folders: dict[str, Path]) -> ModelSection:
 @pytest.fixture
 def post_job(lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     """Makes a `ScriptedJob` from its options."""
-    from tests.support.scripted_job import ScriptedJob
+    from testbed.scripted_job import ScriptedJob
 
     for module in ("jobs.loop", "checkpoints.evaluation"):  # The probe needs a child process.
         monkeypatch.setattr(f"verifier.{module}.require_working_devices", lambda *_: None)
@@ -50,7 +50,7 @@ def post_job(lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 @pytest.fixture
 def toy_model(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a `ScriptedJob` train a `ToyModel`, and no transformer."""
-    monkeypatch.setattr("tests.support.scripted_job._build_model", _build_toy_model)
+    monkeypatch.setattr("testbed.scripted_job._build_model", _build_toy_model)
 
 
 @pytest.fixture

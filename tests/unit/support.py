@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from lab.harness.pipeline import Lie, apply_claims, build_stages, compute_claims, load_batch
-from lab.harness.workloads import make_training_config
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.verification.claims import StepClaim
-from tests.support.models import chats
+from testbed.models import chats
+from testbed.pipeline import Lie, apply_claims, build_stages, compute_claims, load_batch
+from testbed.workloads import make_training_config
 
 corpus = cache(chats)
 

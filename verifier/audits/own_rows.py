@@ -14,10 +14,10 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.merge import Contribution
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.protocol.limits import MIN_COMPARED_UPDATES, PROBING_TIME_SHARE
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.utils.errors import StoppedError
 from sentinel_market.verification.ema_check import EmaResult
 from sentinel_market.verification.own_rows import find_flags, measure_cosines

@@ -10,11 +10,11 @@ import threading
 from collections.abc import Sequence
 from typing import cast
 
+from sentinel_market.engine.steps.inputs import train_batch, training_config
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.costs.storage import evidence_bytes
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import StepEvidence, TensorMessage, UpdateMessage, open_envelope
-from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.utils.errors import MalformedError, StoppedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.evidence import decode_evidence

@@ -15,18 +15,18 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.metrics import find_best
+from sentinel_market.engine.config.spec import PPM
+from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.steps.step import measure_batch, summarize_measurements
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.estimates.workload import evaluation_part_size
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import DIVERGED_MODEL
 from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.messages import Reason, ValidationLossMessage, encode_metric, to_micronats
-from sentinel_market.train.config.metrics import find_best
-from sentinel_market.train.config.spec import PPM
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.inputs import training_config, validation_batch
-from sentinel_market.train.engine.step import measure_batch, summarize_measurements
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints.manager import CheckpointManager

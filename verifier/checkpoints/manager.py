@@ -21,14 +21,14 @@ from typing import Final
 
 from torch import Tensor
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.session import RETRY_SECONDS, JobSession
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError, StoppedError
 from sentinel_market.utils.files import write_atomically

@@ -8,12 +8,12 @@ from queue import SimpleQueue
 
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.objectives.grpo import compute_greedy_rewards
+from sentinel_market.engine.values.completions import Prompts
 from sentinel_market.node.exchange import RemoteResponder, ask_submitter
 from sentinel_market.protocol.messages import ExchangeId, QuestionMessage
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Prompts
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.objectives.grpo import compute_greedy_rewards
 from sentinel_market.utils.errors import StoppedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import digest_weights

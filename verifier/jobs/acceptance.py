@@ -10,6 +10,16 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.conformance.self_test import require_implementation
+from sentinel_market.engine.models.architecture import require_valid_architecture
+from sentinel_market.engine.models.base_model import missing_disk_bytes
+from sentinel_market.engine.models.store import usable_disk_bytes
+from sentinel_market.engine.stages.checks import require_trainable_spec
+from sentinel_market.engine.steps.inputs import read_corpus, require_valid_reference
+from sentinel_market.estimates.lengths import require_true_lengths
+from sentinel_market.estimates.memory import PROGRAM_BYTES, choose_memory_plan
 from sentinel_market.node import rank
 from sentinel_market.node.estimates.deterrence import CourtState, relies_on_slash, require_deterrence
 from sentinel_market.node.estimates.machines import (
@@ -27,16 +37,6 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checks import require_trainable_spec
-from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference
-from sentinel_market.train.engine.self_test import require_implementation
-from sentinel_market.train.estimates.memory import PROGRAM_BYTES, choose_memory_plan
-from sentinel_market.train.models.architecture import require_valid_architecture
-from sentinel_market.train.models.base_model import missing_disk_bytes
-from sentinel_market.train.models.store import usable_disk_bytes
-from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory

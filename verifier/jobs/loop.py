@@ -13,12 +13,12 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from sentinel_market.engine.corpus.shards import ShardError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import Awaited
-from sentinel_market.train.data.shards import ShardError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     DiskError,

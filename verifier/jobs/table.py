@@ -22,6 +22,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal
 
+from sentinel_market.engine.config.spec import shard_bytes
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.job_process import JobProcess, require_working_devices
 from sentinel_market.node.participant import Participant
@@ -31,8 +33,6 @@ from sentinel_market.node.session import JobSession, find_draws_file, require_jo
 from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
-from sentinel_market.train.config.spec import shard_bytes
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.utils.errors import (
     ConfigError,
     DeviceError,

@@ -8,11 +8,11 @@ from __future__ import annotations
 import logging
 import math
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.payloads import max_update_bytes
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.payloads import max_update_bytes
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.steps.context import JobContext
 

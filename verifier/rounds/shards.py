@@ -14,10 +14,10 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, MissingShardError, ShardError
+from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Reason
-from sentinel_market.train.data.shards import PARALLEL_DOWNLOADS, MissingShardError, ShardError
-from sentinel_market.train.engine.inputs import list_shards
 from verifier.steps.context import JobContext
 
 SHARD_WAIT_SECONDS: Final = 600

@@ -13,14 +13,14 @@ import secrets
 from collections.abc import Sequence
 from typing import cast
 
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.step import train_pipeline_step
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.episodes import MakeResponder
-from sentinel_market.train.engine.step import train_pipeline_step
-from sentinel_market.train.engine.tensors import NonFiniteError
 from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState

@@ -15,18 +15,18 @@ from functools import cache, partial
 
 from torch import Tensor
 
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch, training_config
+from sentinel_market.engine.steps.merge import Contribution, merge_round
+from sentinel_market.engine.steps.payloads import encode_merged
+from sentinel_market.engine.steps.step import compute_pipeline_updates
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.costs.fees import runs_at_loss
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
-from sentinel_market.train.engine.episodes import MakeResponder
-from sentinel_market.train.engine.inputs import list_shards, read_replica_row, train_batch, training_config
-from sentinel_market.train.engine.merge import Contribution, merge_round
-from sentinel_market.train.engine.payloads import encode_merged
-from sentinel_market.train.engine.step import compute_pipeline_updates
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.qualifying import make_script
 from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends

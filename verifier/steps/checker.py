@@ -15,6 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.merge import Contribution
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import StepCallback
 from sentinel_market.node.exchange import digest_scores
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
@@ -22,10 +26,6 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EmaHistory, ExchangeId, Reason, StepMessage, UpdateMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_step
 from sentinel_market.protocol.signing import is_signed_by
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import StepCallback
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim

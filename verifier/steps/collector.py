@@ -12,6 +12,13 @@ from typing import Final, Literal
 
 from torch import Tensor
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease
@@ -25,13 +32,6 @@ from sentinel_market.protocol.messages import (
     encode_metrics,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, digest_weights

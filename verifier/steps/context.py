@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
 
+from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.node.job_process import JobProcess, RemoteStage
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import JobSession
-from sentinel_market.train.data.corpus import Corpus
 from verifier.steps.checker import StepChecker
 from verifier.steps.qualifying import QualifyingSteps
 

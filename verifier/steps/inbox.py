@@ -13,14 +13,14 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.payloads import decode_gradient, max_output_bytes, max_update_bytes
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.node.outbox import read_blob, store_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.messages import DivergedMessage, Envelope, Message, Signed
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.payloads import decode_gradient, max_output_bytes, max_update_bytes
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob

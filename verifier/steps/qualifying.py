@@ -18,6 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
@@ -33,9 +36,6 @@ from sentinel_market.protocol.messages import (
     TensorMessage,
     UpdateMessage,
 )
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically

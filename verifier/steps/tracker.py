@@ -15,6 +15,9 @@ from typing import Final
 
 from torch import Tensor
 
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.exchange import PostedQuestion, RemoteResponder, fetch_answer, read_exchange
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
@@ -22,9 +25,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import ExchangeId, QuestionMessage, Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
-from sentinel_market.train.engine.episodes import MakeResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import digest_weights

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from lab.demo.open_run.cast import VOLUNTEERS
 from sentinel_market.cli.main import main as run_sentinel
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.node.job_process import list_classes
-from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.config import TrainingConfig
 from worker.service import serve
 from worker.trainer import StageTrainer
 

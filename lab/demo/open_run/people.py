@@ -11,12 +11,12 @@ from typing import Final, TypeVar
 import psutil
 
 from lab.demo.open_run.cast import STAKE, VOLUNTEERS, Volunteer
-from lab.harness.network import LabNetwork
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.utils.settings import load_settings
+from testbed.network import LabNetwork
 
 POLL_SECONDS: Final = 1.0
 NUM_PEERS: Final = len(VOLUNTEERS)

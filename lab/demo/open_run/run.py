@@ -15,7 +15,6 @@ from lab.demo.open_run.fates import play_fate
 from lab.demo.open_run.people import NUM_PEERS, People
 from lab.demo.open_run.summary import BackerSummary, describe_summary, find_failures, read_summary
 from lab.demo.run import conclude
-from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.tuning import open_terminal
 from sentinel_market.protocol.market import Job
@@ -24,6 +23,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.files import write_atomically
+from testbed.network import LabNetwork
 
 _DATA: Final = Path(__file__).parents[3] / "docs" / "*.md"
 _NETWORK_OPTIONS: Final = {"faucet_cap": "3"}

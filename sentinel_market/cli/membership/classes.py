@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.conformance.self_test import run_self_test
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.measurement import measure_devices
 from sentinel_market.protocol.listing import ListedRole, Listing
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.self_test import run_self_test
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_speed
 

@@ -10,10 +10,10 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from sentinel_market.engine.compute.device import Devices
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.protocol.listing import MAX_AMOUNT, MAX_PRIVATE_SUBMITTERS, ListedRole, check_name
 from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
-from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError, FatalError
 from sentinel_market.utils.role_packages import prefer_role_packages
@@ -33,7 +33,7 @@ class RoleOptions:
         min_pay: The least pay for an hour. With None it is the usual price for the machine's speed.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         max_disk_gb: The disk space for base models, and for a swarm's files.
-        num_devices, tensor_parallel: See `train.compute.device.Devices`.
+        num_devices, tensor_parallel: See `engine.compute.device.Devices`.
         display_name: The name on the network's page, or "".
         hours: The windows in which a worker takes jobs, for `WorkingHours.parse`. Empty means always.
         max_mbps: A worker's limit on blobs and model downloads in each direction, in Mbit/s.

@@ -14,8 +14,8 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from sentinel_market.coordinator.gateway.gateway import Gateway, RequestContext
 from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.engine.config.spec import Digest
 from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, AccessToken, parse_access_token
-from sentinel_market.train.config.spec import Digest
 from sentinel_market.utils.errors import MalformedError
 
 _BEARER: Final = HTTPBearer(

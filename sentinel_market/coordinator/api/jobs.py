@@ -31,12 +31,12 @@ from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.services.retention import evict_former_worker
 from sentinel_market.coordinator.storage.limits import Role, RoleLimitError, max_message_bytes
+from sentinel_market.engine.config.spec import Digest
 from sentinel_market.network.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
 from sentinel_market.protocol.status import JobStatuses, Status
-from sentinel_market.train.config.spec import Digest
 
 router = APIRouter(tags=["Jobs"])
 _PARTY_ERRORS = errors(401, 403, 404, 410, 422)

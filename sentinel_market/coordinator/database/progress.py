@@ -15,6 +15,7 @@ from sqlalchemy import ColumnElement, func, select
 
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MESSAGES
+from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
@@ -28,7 +29,6 @@ from sentinel_market.protocol.messages import (
     find_agreed_points,
     open_envelope,
 )
-from sentinel_market.train.config.metrics import ValidationPoint
 from sentinel_market.utils.errors import MalformedError
 
 MAX_CURVE_UPDATES: Final = 4096

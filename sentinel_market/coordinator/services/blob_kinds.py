@@ -13,10 +13,10 @@ from typing import Final
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import parse_stored_job_file
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
-from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import MalformedError
 

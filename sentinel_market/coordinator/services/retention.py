@@ -36,13 +36,13 @@ from sentinel_market.coordinator.services.blob_kinds import (
     list_inputs,
 )
 from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, stage_topic
 from sentinel_market.protocol.rounds import is_saved, plan_round
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.metrics import find_best
 from sentinel_market.utils.errors import MalformedError
 
 log = logging.getLogger(__name__)

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from sentinel_market.engine.config.spec import Digest
 from sentinel_market.network.chain.deployer import DeploymentParameters, require_safe_periods
 from sentinel_market.network.identity import resolve_account, resolve_submitters
 from sentinel_market.network.keys import Keystore
@@ -20,7 +21,6 @@ from sentinel_market.network.manifest import STORE_URL_PATTERN
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.protocol.listing import MAX_PRIVATE_SUBMITTERS
 from sentinel_market.protocol.signing import parse_address
-from sentinel_market.train.config.spec import Digest
 from sentinel_market.utils.amounts import Currency, parse_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings, host_of

@@ -12,10 +12,10 @@ from typing import Annotated, Final
 from blake3 import blake3
 from pydantic import Field
 
+from sentinel_market.engine.config.spec import Digest
 from sentinel_market.protocol.market import Address, Domain
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.signing import SigningKey, recover, to_checksum_address
-from sentinel_market.train.config.spec import Digest
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.node.estimates.machines import find_worker_shortage, workload_on
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import divide_up
@@ -17,7 +18,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LAG, REPLAY_SHARE
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.market import Terms
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
 from sentinel_market.utils.text import format_duration

@@ -9,6 +9,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.estimates.fitting import expected_workload, find_streaming, fit_workload
+from sentinel_market.estimates.hardware import MAX_RATE
+from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan
 from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import (
@@ -20,10 +24,6 @@ from sentinel_market.protocol.costs.storage import min_update_steps
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.train.config.hardware import MAX_RATE
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.estimates.memory import MemoryPlan, choose_memory_plan
-from sentinel_market.train.planning.fitting import expected_workload, find_streaming, fit_workload
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import describe_shortage, format_duration
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.estimates.memory import (
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.estimates.memory import (
     RESIDENT,
     MemoryPlan,
     PipelineState,
@@ -20,7 +19,8 @@ from sentinel_market.train.estimates.memory import (
     step_boundary_bytes,
     vector_sizes,
 )
-from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
 
 # These constants count fp32 vectors with one element for each trained parameter.
 # A swarm's worker advances its one checkpoint in place. Its GPU's result is in both processes for a moment, and the

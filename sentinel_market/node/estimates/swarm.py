@@ -11,6 +11,13 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Final
 
+from sentinel_market.engine.config.spec import (
+    GradientBits,
+    TrainingSection,
+    loss_check_rows,
+    merged_bits,
+)
+from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import count_priced_replicas
 from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter
@@ -26,13 +33,6 @@ from sentinel_market.protocol.rounds import (
     audit_rate,
     max_stall_seconds,
 )
-from sentinel_market.train.config.spec import (
-    GradientBits,
-    TrainingSection,
-    loss_check_rows,
-    merged_bits,
-)
-from sentinel_market.train.estimates.workload import count_evaluations
 
 _FALSE_ALARMS_PER_ROUND: Final = 0.1
 """The mean number of honest updates that the EMA check flags in a round. It aims at half of that, but adapts slowly."""

@@ -12,15 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from sentinel_market.protocol.costs.rates import planned_step_seconds
-from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter, count_neighbours
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
-from sentinel_market.protocol.listing import Listing, Machine
-from sentinel_market.protocol.rounds import audited_share, max_round_steps
-from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
-from sentinel_market.train.config.hardware import MAX_RATE
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.boundaries import ActivationBits, boundary_bytes
+from sentinel_market.engine.config.spec import (
     MAX_BATCH_SIZE,
     ComputeClass,
     GradientBits,
@@ -29,7 +22,14 @@ from sentinel_market.train.config.spec import (
     shard_bytes,
     shard_rows,
 )
-from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, loading_seconds
+from sentinel_market.estimates.hardware import MAX_RATE
+from sentinel_market.estimates.workload import Streaming, Workload, count_evaluations, loading_seconds
+from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter, count_neighbours
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.protocol.rounds import audited_share, max_round_steps
 
 _DOWNLINK_PER_UPLINK: Final = 5
 _FLAGGED_SHARE: Final = 0.03

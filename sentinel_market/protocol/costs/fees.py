@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from sentinel_market.estimates.workload import download_bytes, stored_base_bytes
 from sentinel_market.protocol.costs.rates import planned_step_seconds, step_price
 from sentinel_market.protocol.costs.storage import (
     KEEP_DATA_SECONDS,
@@ -20,7 +21,6 @@ from sentinel_market.protocol.costs.storage import (
 )
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.train.estimates.workload import download_bytes, stored_base_bytes
 
 # The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot, unpaid slot and verifier.
 _RECORD_GAS: Final = 130_000

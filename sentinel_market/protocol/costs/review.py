@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final
 
+from sentinel_market.estimates.workload import Workload
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.costs.storage import checkpoint_bytes
@@ -19,7 +20,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.pool import MAX_BACKERS, Pool
-from sentinel_market.train.estimates.workload import Workload
 
 HIGH_RATIO: Final = 4
 """A price is high above this many times the usual one. Default swarms pay up to three times, for their waits."""

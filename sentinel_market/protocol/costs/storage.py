@@ -11,13 +11,13 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
+from sentinel_market.engine.config.boundaries import boundary_bytes
+from sentinel_market.engine.config.spec import ParallelismSection, shard_bytes
+from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unrecorded_steps
-from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.config.spec import ParallelismSection, shard_bytes
-from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from sentinel_market.engine.config.boundaries import ActivationBits
+from sentinel_market.engine.config.spec import GradientBits, TrainingSection, TrainSpec
 from sentinel_market.node.estimates.workload import (
     JobWorkload,
 )
@@ -15,9 +17,7 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS, max_round_seconds, max_wait_seconds
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.request import JobRequest
-from sentinel_market.train.config.boundaries import ActivationBits
-from sentinel_market.train.config.options import given_or
-from sentinel_market.train.config.spec import GradientBits, TrainingSection, TrainSpec
+from sentinel_market.train.options import given_or
 from sentinel_market.train.planning.hyperparameters import OVERHEAD_SHARE, plan_training
 
 _MIN_STEP_TIMEOUT_SECONDS: Final = 30

@@ -10,6 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.estimates.memory import choose_memory_plan
+from sentinel_market.estimates.workload import stored_base_bytes
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.costs.rates import usual_hourly_price
@@ -19,9 +22,6 @@ from sentinel_market.protocol.listing import MAX_AMOUNT, ListedRole, Listing, Ma
 from sentinel_market.submitter.quoting import pricing
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.verifiers import is_avoided
-from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.estimates.memory import choose_memory_plan
-from sentinel_market.train.estimates.workload import stored_base_bytes
 from sentinel_market.train.planning.fitting import find_memory_shortage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle

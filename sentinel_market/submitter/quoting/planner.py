@@ -9,6 +9,9 @@ from functools import partial
 from itertools import chain, product
 from typing import Final
 
+from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
+from sentinel_market.engine.stages.checks import require_portable
+from sentinel_market.estimates.fitting import expected_workload
 from sentinel_market.node.estimates.deterrence import require_deterrence
 from sentinel_market.node.estimates.machines import job_workload, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
@@ -20,10 +23,8 @@ from sentinel_market.submitter.quoting import listings, pricing, solo, swarm
 from sentinel_market.submitter.quoting.listings import Ranking
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.verifiers import is_avoided, list_eligible_verifiers
-from sentinel_market.train.config.options import given_or
-from sentinel_market.train.config.spec import ComputeClass, TrainSpec
-from sentinel_market.train.engine.checks import require_portable
-from sentinel_market.train.planning.fitting import draft_specs, draft_workload, expected_workload
+from sentinel_market.train.options import given_or
+from sentinel_market.train.planning.fitting import draft_specs, draft_workload
 from sentinel_market.utils.errors import ConfigError, SpecError
 from sentinel_market.utils.text import format_duration
 

@@ -22,7 +22,7 @@ from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.cost import Cost, split_cost
 from sentinel_market.submitter.options import MAX_VERIFIERS, Options
 from sentinel_market.submitter.quoting.request import JobPlan, MarketState
-from sentinel_market.train.config.options import given_or
+from sentinel_market.train.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
 

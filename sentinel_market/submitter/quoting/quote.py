@@ -8,6 +8,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
+from sentinel_market.engine.models.hub import hub_restriction
+from sentinel_market.engine.values.tensors import digest_tensors
+from sentinel_market.estimates.workload import download_bytes
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
@@ -21,10 +24,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, Marke
 from sentinel_market.submitter.quoting.summary import TOOL_RISK, describe_job
 from sentinel_market.submitter.quoting.trial import measure_reply_seconds
 from sentinel_market.submitter.tokenizer import pack_tokenizer
-from sentinel_market.train.config.options import given_or
-from sentinel_market.train.engine.tensors import digest_tensors
-from sentinel_market.train.estimates.workload import download_bytes
-from sentinel_market.train.models.hub import hub_restriction
+from sentinel_market.train.options import given_or
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.hyperparameters import check_precision
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from sentinel_market.engine.config.spec import ComputeClass, GradientBits, TrainSpec
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_ROUND_SECONDS
@@ -12,8 +13,7 @@ from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
 from sentinel_market.submitter.quoting.request import JobRequest
-from sentinel_market.train.config.options import given_or
-from sentinel_market.train.config.spec import ComputeClass, GradientBits, TrainSpec
+from sentinel_market.train.options import given_or
 
 _NUM_AUDITS: Final = 20
 _MIN_ROUNDS: Final = 10

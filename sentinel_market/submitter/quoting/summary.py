@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from sentinel_market.estimates.workload import loading_seconds
 from sentinel_market.node.estimates.deterrence import (
     list_able_judges,
 )
@@ -15,7 +16,6 @@ from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.pricing import estimate_cost, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.train.estimates.workload import loading_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration
 

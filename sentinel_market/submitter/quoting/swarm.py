@@ -8,6 +8,7 @@ from dataclasses import replace
 from statistics import median_high
 from typing import Final
 
+from sentinel_market.engine.config.spec import ComputeClass, GradientBits, TrainSpec
 from sentinel_market.node.estimates.deterrence import (
     count_deterring_audits,
     judging_seconds,
@@ -25,7 +26,6 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
 from sentinel_market.submitter.quoting.pricing import plan_terms, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.config.spec import ComputeClass, GradientBits, TrainSpec
 from sentinel_market.utils.errors import SpecError
 
 _ROUND_SECONDS: Final = (10, 20, 30, 45, 60, 90, 120, 180, 300, 450, 600, 900, 1200, 1500, MAX_ROUND_SECONDS)

@@ -8,15 +8,15 @@ from itertools import cycle
 from time import monotonic
 from typing import Final
 
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.values.completions import Prompts, pad_rows
 from sentinel_market.protocol.job import MAX_REPLY_SECONDS
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.corpus import Corpus, Sequences
-from sentinel_market.train.data.errors import catch_tokenizer_errors
-from sentinel_market.train.engine.completions import Prompts, pad_rows
-from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.planning.hyperparameters import GROUPS_PER_STEP
 from sentinel_market.train.planning.plan import PreparedRun
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.library_errors import catch_tokenizer_errors
 
 _TEXTS: Final = ("42", "", 'I think it is -3.5.\n{"a": [1, null]} <answer>caf\u00e9', "!!! ((")
 """The made-up turns. They call no tool, because a tool may have side effects."""

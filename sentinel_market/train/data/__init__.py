@@ -9,10 +9,10 @@ Start at `prepare.prepare`, which runs these steps in order:
 5. `splitting`      documents         ->  a training part and a validation set
 6. `packing`        documents         ->  sequences of equal length
 
-The result is a `corpus.Corpus`. A large dataset passes these steps in blocks, and `shards` writes its rows to disk.
+The result is a `Corpus` of `engine.corpus`. A large dataset passes these steps in blocks, and is written as shards.
 `trained_rows` knows the training rows of a run's earlier stages, which are read last and never validated on.
 `cache` keeps the tokens and the result for a restart. `estimate` scales a sample for a dry run.
 `mixing` interleaves several sources before step 6, up to a budget of tokens.
 `report` summarizes the data for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
-For GRPO, `prompts` chooses and packs the prompts, and `vocabulary` decodes completions.
+For GRPO, `prompts` chooses and packs the prompts.
 """

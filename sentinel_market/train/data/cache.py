@@ -15,6 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from sentinel_market.engine import corpus
 from sentinel_market.train.data.loading.sources import DataSource
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.files import cache_folder, disk_errors, write_atomically
@@ -62,7 +63,9 @@ class TokenCache:
 
 def find_folder(tokenizer: PreTrainedTokenizerBase) -> Path:
     """Return the folder for this tokenizer and this version of the program, including the code of the data pipeline."""
-    code = [path.read_bytes() for path in sorted(Path(__file__).parent.rglob("*.py"))]
+    code = []
+    for package in (Path(__file__).parent, Path(corpus.__file__).parent):
+        code += [path.read_bytes() for path in sorted(package.rglob("*.py"))]
     settings = tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.split_special_tokens
     return cache_folder() / "tokens" / _digest(__version__, version("transformers"), code, settings)
 

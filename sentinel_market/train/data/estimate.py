@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import torch
 
-from sentinel_market.train.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_rows
+from sentinel_market.engine.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_rows
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.files import Row, read_rows
 from sentinel_market.train.data.loading.sources import DataFile, DataSource

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import numpy as np
 import torch
 
-from sentinel_market.train.data.corpus import IGNORED, Sequences
+from sentinel_market.engine.corpus.sequences import IGNORED, Sequences
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 
 # A sequence is filled up to the length of this many median documents.

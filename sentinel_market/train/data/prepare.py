@@ -20,11 +20,14 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import torch
 
-from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES
-from sentinel_market.train.config.spec import PPM
-from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
+from sentinel_market.engine.config.spec import PPM
+from sentinel_market.engine.config.tool_format import ToolFormat
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences, mix_sequences
+from sentinel_market.engine.corpus.shards import write_shards
+from sentinel_market.engine.corpus.vocabulary import NO_VOCABULARY
 from sentinel_market.train.data.cache import TokenCache, find_folder
-from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences, mix_sequences
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import (
     Data,
@@ -40,7 +43,6 @@ from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.parsing.reward_rows import as_json
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.report import DataReport, Span
-from sentinel_market.train.data.shards import write_shards
 from sentinel_market.train.data.splitting import (
     DEFAULT_VALIDATION_PPM,
     count_tokens,
@@ -57,8 +59,6 @@ from sentinel_market.train.data.tokenization.template_option import make_saved_t
 from sentinel_market.train.data.tokenization.tools import detect_tool_format
 from sentinel_market.train.data.trained_rows import TrainedRows, encode_trained, save_trained
 from sentinel_market.train.data.truncation import choose_seq_len, cut_texts, drop_long_pairs, truncate_examples
-from sentinel_market.train.data.vocabulary import NO_VOCABULARY
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -11,17 +11,18 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.corpus import Sequences, pack_prompts
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.sequences import Sequences, pack_prompts
+from sentinel_market.engine.corpus.vocabulary import Vocabulary
 from sentinel_market.train.data.packing import shuffled
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow
-from sentinel_market.train.data.vocabulary import Vocabulary, read_completion
 from sentinel_market.train.rewards.builtin import check_reference, score_builtin, shortest_completion
-from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.train.rewards.decoding import read_completion
 from sentinel_market.utils.errors import ConfigError
 
 _SHOWN_CHARACTERS: Final = 60

@@ -16,7 +16,7 @@ from typing import Final
 
 from blake3 import blake3
 
-from sentinel_market.train.config.spec import PPM
+from sentinel_market.engine.config.spec import PPM
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.utils.errors import ConfigError
 

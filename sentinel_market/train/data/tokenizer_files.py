@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.train.models.families import FAMILIES
-from sentinel_market.train.models.folder import MAX_SMALL_FILE_BYTES, read_json, require_file
-from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.engine.models.families import FAMILIES
+from sentinel_market.engine.models.folder import MAX_SMALL_FILE_BYTES, read_json, require_file
+from sentinel_market.engine.models.hub import TOKENIZER_FILES
 from sentinel_market.utils.errors import ConfigError
 
 SHARED_SETTINGS_FILE: Final = "shared_tokenizer.json"

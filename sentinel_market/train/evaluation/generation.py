@@ -13,10 +13,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
-from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
-from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.engine.compute.device import find_backend, free_device_memory, is_cpu, require_device
+from sentinel_market.engine.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
+from sentinel_market.engine.models.architecture import max_seq_len
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.completions import Episode, Prompts, pad_rows, unpad_rows
+from sentinel_market.estimates import memory
 from sentinel_market.train.data.packing import to_sequences
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
@@ -26,21 +33,15 @@ from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Episode, Prompts, pad_rows, unpad_rows
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.estimates import memory
 from sentinel_market.train.evaluation.transcripts import make_transcript
-from sentinel_market.train.models.architecture import max_seq_len
-from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
 from sentinel_market.train.rewards.batches import EnvironmentBatch
+from sentinel_market.train.rewards.decoding import read_completion
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.inputs import Completion
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_gigabytes

@@ -9,12 +9,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from sentinel_market.train.config.metrics import StepMetrics
-from sentinel_market.train.config.spec import SamplingSection, TrainSpec
-from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.engine.config.metrics import StepMetrics
+from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.train.evaluation.transcripts import make_transcript
 from sentinel_market.train.output.rollouts import save_rollouts
-from sentinel_market.train.rewards.inputs import RewardRow
 
 _NUM_SAMPLES: Final = 5
 """A run shows and saves about this many samples, and one of its last step."""

@@ -11,17 +11,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from sentinel_market.train.config.fields import require_names, validate_values
-from sentinel_market.train.config.keywords import require_model_name
-from sentinel_market.train.config.metrics import average_metrics
-from sentinel_market.train.config.options import (
-    DEFAULT_EPISODE_TOKENS,
-    DEFAULT_MAX_TOKENS,
-    EVALUATE_OPTIONS,
-    ONLY_FOR_GRPO,
-    TrainOptions,
-)
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.engine.config.fields import require_names, validate_values
+from sentinel_market.engine.config.metrics import average_metrics
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
+from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.train.data.loading.sources import Data, DataSource, open_source
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.prepare import Sample, find_tool_format, make_samples
@@ -34,8 +28,14 @@ from sentinel_market.train.data.truncation import cut_texts, truncate_examples
 from sentinel_market.train.evaluation.generation import Answers, TextGenerator
 from sentinel_market.train.evaluation.samples import answer_device, check_metrics, max_answer_tokens, measured_samples
 from sentinel_market.train.evaluation.task_metrics import name_graders, score_answers
-from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
-from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.keywords import require_model_name
+from sentinel_market.train.options import (
+    DEFAULT_EPISODE_TOKENS,
+    DEFAULT_MAX_TOKENS,
+    EVALUATE_OPTIONS,
+    ONLY_FOR_GRPO,
+    TrainOptions,
+)
 from sentinel_market.train.output.record import RECORD_FILE, RunSources
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.train.evaluation.groups import (
     SampledGroup,
     warn_of_entropy_collapse,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from sentinel_market.train.compute.device import is_cpu, list_devices
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.compute.device import is_cpu, list_devices
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.models.architecture import max_seq_len
 from sentinel_market.train.data.prepare import TEXT_PROMPT_LEN, Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
-from sentinel_market.train.models.architecture import max_seq_len
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.rewards.builtin import check_reference
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion

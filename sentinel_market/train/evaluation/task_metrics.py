@@ -16,8 +16,9 @@ from statistics import fmean
 
 import torch
 
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.rewards import Reward
+from sentinel_market.engine.config.rewards import FIRST_STEP, Reward, TrainerState
+from sentinel_market.engine.models.base_model import missing_disk_bytes, require_base_model, resolve_model
+from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.evaluation.generation import Answers, TextGenerator
@@ -30,15 +31,14 @@ from sentinel_market.train.evaluation.samples import (
     max_answer_tokens,
     require_answer_memory,
 )
-from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model, resolve_model
-from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import add_evaluation
 from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader, load_graders
-from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, Message, TrainerState
+from sentinel_market.train.rewards.inputs import Completion, Message
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count

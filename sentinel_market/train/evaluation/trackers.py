@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.output.curve import CurvePoint
 from sentinel_market.utils.errors import ConfigError

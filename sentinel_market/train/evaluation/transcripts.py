@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.config.tool_format import TOOL_NAME
-from sentinel_market.train.data.vocabulary import Vocabulary, read_completion
-from sentinel_market.train.engine.completions import Episode
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.config.tool_format import TOOL_NAME
+from sentinel_market.engine.corpus.vocabulary import Vocabulary
+from sentinel_market.engine.values.completions import Episode
+from sentinel_market.train.rewards.decoding import read_completion
 
 
 def make_transcript(vocabulary: Vocabulary, prompt: list[int], episode: Episode, sampling: SamplingSection) -> str:

@@ -15,7 +15,7 @@ import torch
 from pydantic import BaseModel, Field, ValidationError
 from torch import Tensor
 
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     MAX_TRAINABLE_TOKENS,
     LoraAlpha,
     LoraRank,
@@ -23,11 +23,11 @@ from sentinel_market.train.config.spec import (
     TrainSpec,
     describe_errors,
 )
+from sentinel_market.engine.models import hub
+from sentinel_market.engine.models.architecture import normalize_architecture
+from sentinel_market.engine.models.folder import read_json
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import read_chat_template
-from sentinel_market.train.models import hub
-from sentinel_market.train.models.architecture import normalize_architecture
-from sentinel_market.train.models.folder import read_json
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
 from sentinel_market.train.output.record import RECORD_FILE, read_record

@@ -11,11 +11,11 @@ from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.engine.checkpoint import Checkpoint, checkpoint_file_bytes
-from sentinel_market.train.models.architecture import require_valid_architecture
-from sentinel_market.train.models.layout import flat_size
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.models.architecture import require_valid_architecture
+from sentinel_market.engine.models.layout import flat_size
+from sentinel_market.engine.steps.checkpoint import Checkpoint, checkpoint_file_bytes
 from sentinel_market.train.output.record import RunRecord
 from sentinel_market.train.output.weights import trained_tensors
 from sentinel_market.utils.blobs import digest_blob

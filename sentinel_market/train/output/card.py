@@ -7,11 +7,11 @@ import re
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.models.adapters import get_experts
-from sentinel_market.train.models.architecture import get_meta_model, max_seq_len
-from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.models.adapters import get_experts
+from sentinel_market.engine.models.architecture import get_meta_model, max_seq_len
+from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord
 from sentinel_market.train.output.weights import loads_with_wrapper
 from sentinel_market.utils.text import escape_controls

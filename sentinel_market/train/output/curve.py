@@ -10,9 +10,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from sentinel_market.train.config.metrics import EPISODE_ENDS, StepMetrics, ValidationPoint
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.engine.config.metrics import EPISODE_ENDS, StepMetrics, ValidationPoint
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.steps.inputs import training_config
 
 _COMPLETION_METRICS: Final = ("frac_reward_zero_std", "completions/mean_length", "completions/clipped_ratio", "entropy")
 _AGENT_METRICS: Final = (

@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING, Final
 from safetensors import SafetensorError
 from torch import Tensor
 
-from sentinel_market.train.config.metrics import StepMetrics
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.data.tokenization.chat_template import TemplateSource
-from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.models.architecture import (
+from sentinel_market.engine.config.metrics import StepMetrics
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.models.architecture import (
     max_seq_len,
     normalize_architecture,
     require_valid_architecture,
     with_token_ids,
 )
-from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
-from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
+from sentinel_market.engine.models.layout import has_frozen_embedding
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
+from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.output.blobs import read_trained
 from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.curve import curve_csv, read_curves

@@ -10,7 +10,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model
+from sentinel_market.engine.models.base_model import missing_disk_bytes, require_base_model
 from sentinel_market.train.output.folder import CARD_FILE, find_base, require_empty_folder, staging_folder, write_model
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes

@@ -9,7 +9,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.train.models.hub import TOKENIZER_FILES, HubUnreachableError
+from sentinel_market.engine.models.hub import TOKENIZER_FILES, HubUnreachableError
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE
 from sentinel_market.train.output.folder import CARD_FILE
 from sentinel_market.train.output.record import read_record

@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, TypeVar
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from sentinel_market.train.config.metrics import ValidationPoint
-from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
-from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.engine.config.metrics import ValidationPoint
+from sentinel_market.engine.config.spec import Digest, ModelSection, StartSection, TrainSpec
+from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls

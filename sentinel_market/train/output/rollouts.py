@@ -9,9 +9,9 @@ from typing import Final
 
 from pydantic_core import to_json
 
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.episodes import decode_episode
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.steps.episodes import decode_episode
+from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.utils.files import write_atomically
 
 log = logging.getLogger(__name__)

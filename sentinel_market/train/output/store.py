@@ -8,7 +8,7 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.files import write_atomically

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.train.output import weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER

@@ -18,13 +18,13 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.models.adapters import TOKEN_ROWS
-from sentinel_market.train.models.architecture import get_meta_model, stored_name
-from sentinel_market.train.models.families import get_family
-from sentinel_market.train.models.layout import flat_size, get_parameter_specs
-from sentinel_market.train.models.quantized_base import load_decoded
-from sentinel_market.train.models.tensor_names import WRAPPED_PREFIX, is_wrapped
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.adapters import TOKEN_ROWS
+from sentinel_market.engine.models.architecture import get_meta_model, stored_name
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.layout import flat_size, get_parameter_specs
+from sentinel_market.engine.models.quantized_base import load_decoded
+from sentinel_market.engine.models.tensor_names import WRAPPED_PREFIX, is_wrapped
 from sentinel_market.utils.errors import ConfigError
 
 ADAPTER_FILE: Final = "adapter_model.safetensors"

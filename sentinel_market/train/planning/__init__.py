@@ -2,7 +2,7 @@
 
 1. `prepare.prepare_run` checks the model and tokenizes the data, with `data`, `tokens`, `sampling` and `adapter`.
    `continuation` does the same from a checkpoint. Both give a `plan.PreparedRun`, which does not depend on a machine.
-2. `local.plan_locally` measures this machine (`speed`), and takes the first spec from `fitting` that fits it.
+2. `local.plan_locally` measures this machine, and takes the first spec from `fitting` that fits it.
    `hyperparameters` chooses the defaults from the times of `estimates.workload`.
 3. `summary` describes the plan to the user.
 """

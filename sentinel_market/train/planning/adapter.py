@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from sentinel_market.train.config.manifest import with_manifest
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.engine.config.manifest import with_manifest
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import flatten_tensors

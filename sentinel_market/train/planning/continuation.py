@@ -15,16 +15,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.train.compute.device import list_devices
-from sentinel_market.train.config.fields import DATA, get_options, validate_values
-from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.compute.device import list_devices
+from sentinel_market.engine.config.fields import DATA, get_options, validate_values
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.corpus.shards import has_local_shards
+from sentinel_market.engine.models.architecture import normalize_architecture
+from sentinel_market.engine.steps.inputs import read_corpus, training_config
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.data.shards import has_local_shards
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
-from sentinel_market.train.engine.inputs import read_corpus, training_config
-from sentinel_market.train.models.architecture import normalize_architecture
+from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
-from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
+from sentinel_market.engine.models.architecture import max_seq_len
+from sentinel_market.engine.models.base_model import resolve_model
+from sentinel_market.engine.models.families import get_family
 from sentinel_market.train.data import cache
-from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.estimate import SAMPLE_TOKENS, estimate_data
 from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list, open_sources
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
-from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.trained_rows import TrainedRows
-from sentinel_market.train.data.vocabulary import make_vocabulary
-from sentinel_market.train.models.architecture import max_seq_len
-from sentinel_market.train.models.base_model import resolve_model
-from sentinel_market.train.models.families import get_family
 from sentinel_market.train.output.adapter import read_adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.weights import flatten_tensors

@@ -8,28 +8,23 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from sentinel_market.train.config.hardware import Hardware
-from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     MAX_BATCH_SIZE,
     ComputeClass,
-    ModelSection,
     Optimizer,
     ParallelismSection,
     TrainSpec,
 )
-from sentinel_market.train.engine.decoder import is_capturable
-from sentinel_market.train.engine.sampling import has_forced_pass
-from sentinel_market.train.estimates.memory import (
+from sentinel_market.estimates.fitting import uses_graphs
+from sentinel_market.estimates.hardware import Hardware
+from sentinel_market.estimates.memory import (
     MemoryPlan,
     list_pipeline_plans,
     needs_activation_checkpointing,
-    offloaded_bytes_per_step,
     pipeline_state,
-    streamed_bytes_per_step,
 )
-from sentinel_market.train.estimates.workload import COPY_SPEED, Streaming, Workload, stored_base_bytes
-from sentinel_market.train.models.architecture import cache_sizes
+from sentinel_market.estimates.workload import Workload
+from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
 from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
@@ -57,7 +52,7 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
         local_steps=given_or(options.local_steps, 1),
         inner_optimizer=options.optimizer or default_optimizer,
         portable=compute_class.is_portable,
-        has_graphs=_has_graphs(request.model, compute_class),
+        has_graphs=uses_graphs(request.model, compute_class),
     )
 
 
@@ -136,41 +131,6 @@ def with_sampling(spec: TrainSpec, **changes: Any) -> TrainSpec:
     return replace(spec, training=replace(training, sampling=replace(training.sampling, **changes)))
 
 
-def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
-    """Return the workload of a spec on a machine. `streaming` is the result of `find_streaming`."""
-    return Workload(
-        model=spec.model,
-        parallelism=spec.parallelism,
-        mean_length=spec.data.mean_length or spec.model.seq_len,
-        validation_length=spec.data.validation_length or spec.model.seq_len,
-        hardware=hardware,
-        precision=spec.training.precision,
-        objective=spec.training.objective,
-        uses_reference_model=spec.training.uses_reference_model,
-        sampling=spec.training.sampling,
-        cache_size=cache_sizes(spec.model).cache,
-        microbatch_size=spec.training.microbatch_size,
-        local_steps=spec.training.local_steps,
-        inner_optimizer=spec.training.optimizer,
-        activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
-        portable=spec.compute_class.is_portable,
-        streaming=streaming,
-        has_graphs=_has_graphs(spec.model, spec.compute_class),
-    )
-
-
-def _has_graphs(model: ModelSection, compute_class: ComputeClass) -> bool:
-    return compute_class.kind != "mps" and is_capturable(model)
-
-
-def expected_workload(workload: W) -> W:
-    """Return the workload for prices and durations, in which audits pass.
-
-    Time limits must not use it, because the verifier and the judges sample after a mismatch.
-    """
-    return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
-
-
 def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) -> Obstacle | None:
     """Return the kind of memory of which a machine has too little, or None if the plan fits."""
     smaller = "--lora-rank" if spec.model.is_lora else "--batch-size"
@@ -185,19 +145,3 @@ def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) 
     if need.host_bytes > hardware.host_bytes:
         return Obstacle(f"less than {format_gigabytes(need.host_bytes)} of free main memory", way_out)
     return None
-
-
-def find_streaming(
-    spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
-) -> Streaming | None:
-    """Return how a machine streams its share of the model, or None if the share fits or the run cannot stream."""
-    resident, *streamed = plans
-    if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
-        return None
-    if not spec.model.is_lora:  # Trained layers come from the main memory.
-        return Streaming(group=streamed[0].group, loading_seconds=offloaded_bytes_per_step(spec) / COPY_SPEED)
-    # On a GPU machine, the layers may stay in the page cache. Assume that it gets half of the unused memory.
-    stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
-    is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes
-    loading_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed
-    return Streaming(group=streamed[0].group, loading_seconds=loading_seconds)

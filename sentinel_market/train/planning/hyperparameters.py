@@ -9,10 +9,10 @@ import math
 from dataclasses import fields, replace
 from typing import Final
 
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import MAX_BATCH_SIZE, MAX_UPDATE_TOKENS, Hyperparameters, TrainingSection
-from sentinel_market.train.estimates.workload import Workload, loading_seconds
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.spec import MAX_BATCH_SIZE, MAX_UPDATE_TOKENS, Hyperparameters, TrainingSection
+from sentinel_market.estimates.workload import Workload, loading_seconds
+from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 

@@ -10,14 +10,15 @@ from itertools import tee
 
 import torch
 
-from sentinel_market.train.compute.classes import class_settings, identify_class, portable_class
-from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, list_devices, require_device
-from sentinel_market.train.config.hardware import MAX_RATE, Hardware
-from sentinel_market.train.config.options import PORTABLE, TrainOptions
-from sentinel_market.train.config.spec import ComputeClass, TrainingSection, TrainSpec
-from sentinel_market.train.engine.checks import require_portable
-from sentinel_market.train.engine.self_test import require_implementation
-from sentinel_market.train.estimates.memory import (
+from sentinel_market.engine.compute.classes import class_settings, identify_class, portable_class
+from sentinel_market.engine.compute.device import find_backend, free_device_memory, is_cpu, list_devices, require_device
+from sentinel_market.engine.config.spec import ComputeClass, TrainingSection, TrainSpec
+from sentinel_market.engine.conformance.self_test import require_implementation
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.stages.checks import require_portable
+from sentinel_market.estimates.fitting import find_streaming, fit_workload
+from sentinel_market.estimates.hardware import MAX_RATE, Hardware
+from sentinel_market.estimates.memory import (
     RESIDENT,
     MemoryPlan,
     choose_memory_plan,
@@ -28,16 +29,11 @@ from sentinel_market.train.estimates.memory import (
     pipeline_state,
     with_device_optimizer,
 )
-from sentinel_market.train.estimates.workload import Workload, count_evaluations, download_bytes, loading_seconds
-from sentinel_market.train.models.families import get_family
+from sentinel_market.estimates.speed import measure_disk_speed, measure_portable_flops, measure_speeds
+from sentinel_market.estimates.workload import Workload, count_evaluations, download_bytes, loading_seconds
+from sentinel_market.train.options import PORTABLE, TrainOptions
 from sentinel_market.train.planning import summary
-from sentinel_market.train.planning.fitting import (
-    draft_specs,
-    draft_workload,
-    find_memory_shortage,
-    find_streaming,
-    fit_workload,
-)
+from sentinel_market.train.planning.fitting import draft_specs, draft_workload, find_memory_shortage
 from sentinel_market.train.planning.hyperparameters import (
     check_intervals,
     check_precision,
@@ -46,7 +42,6 @@ from sentinel_market.train.planning.hyperparameters import (
 )
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
-from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory

@@ -9,8 +9,7 @@ from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     ComputeClass,
     DataSection,
     ModelSection,
@@ -20,13 +19,14 @@ from sentinel_market.train.config.spec import (
     TrainingSection,
     TrainSpec,
 )
-from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.inputs import read_corpus
+from sentinel_market.estimates.lengths import measure_lengths
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
-from sentinel_market.train.planning.lengths import measure_lengths
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.utils.mapped import Blob

@@ -7,20 +7,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sentinel_market.train.config.fields import get_options
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
-from sentinel_market.train.data.corpus import IGNORED, Corpus
+from sentinel_market.engine.config.fields import get_options
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
+from sentinel_market.engine.models.architecture import normalize_architecture, with_token_ids
+from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
+from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
-from sentinel_market.train.engine.checks import require_full_training, require_trainable, require_trainable_spec
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
-from sentinel_market.train.models.architecture import normalize_architecture, with_token_ids
-from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
+from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.store import RunStore
@@ -33,7 +34,6 @@ from sentinel_market.train.rewards.calls import require_parameters
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.functions import describe_function
 from sentinel_market.train.rewards.grading import load_graders
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.options import DEFAULT_EPISODE_TOKENS, DEFAULT_MAX_TOKENS, TrainOptions, given_or
-from sentinel_market.train.config.rewards import as_reward
-from sentinel_market.train.config.spec import ModelSection, SamplingSection
-from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.rewards import as_reward
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import saved_stop_ids
+from sentinel_market.train.options import DEFAULT_EPISODE_TOKENS, DEFAULT_MAX_TOKENS, TrainOptions, given_or
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.utils.errors import ConfigError

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.estimates.memory import MemoryPlan
-from sentinel_market.train.models.architecture import get_meta_model
-from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.engine.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.models.architecture import get_meta_model
+from sentinel_market.engine.models.layout import has_frozen_embedding
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.estimates.memory import MemoryPlan
 from sentinel_market.train.output.record import RECORD_FILE
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.models.store import store_folder
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.models.store import store_folder
 from sentinel_market.utils.files import write_atomically
 
 _CONFIG: Final = {

@@ -10,12 +10,12 @@ import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.train.config.spec import MAX_TRAINABLE_TOKENS, ModelSection
-from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.engine.config.spec import MAX_TRAINABLE_TOKENS, ModelSection
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.models.base_model import read_stored_rows
+from sentinel_market.engine.models.layout import embedding_and_head_names
+from sentinel_market.engine.models.tensor_names import published_shapes
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.models.base_model import read_stored_rows
-from sentinel_market.train.models.layout import embedding_and_head_names
-from sentinel_market.train.models.tensor_names import published_shapes
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -1,6 +1,7 @@
 """Reward functions, which score the completions of GRPO and the answers of task metrics. Start at `grading`.
 
-- `inputs` has the row and the completion that a reward gets. `answers` finds a completion's final answer.
+- `responder` connects this package to the engine's turn loop.
+- `inputs` has the completion that a reward gets, which `decoding` reads from tokens. `answers` finds its final answer.
 - `formats` parses a turn's tool calls. `replies` encodes their replies.
 - `builtin` has the built-in rewards, and `latex` the comparison for `math`.
 - A Python function has the signature of TRL's `GRPOTrainer` (`calls`). `functions` imports it and runs it.

@@ -5,14 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-_THINK_BLOCKS: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
-"""The markers around a thought: Qwen's and DeepSeek's, Mistral's, and Gemma's."""
-_CHANNEL: Final = "<|channel|>"
-_MESSAGE: Final = "<|message|>"
-_END: Final = "<|end|>"
-_CALL_MARKERS: Final = ("<tool_call>", "</tool_call>", "<|constrain|>")
-MARKERS: Final = frozenset((*_THINK_BLOCKS, *_THINK_BLOCKS.values(), _CHANNEL, _MESSAGE, _END, *_CALL_MARKERS))
-"""The texts that `split_reasoning` and `parse_turn` read. Decoding must keep them, even as special tokens."""
+from sentinel_market.engine.corpus.markers import CHANNEL, END, MESSAGE, THINK_BLOCKS
 
 PROMPT_END_TOKENS: Final = 64
 """This many last tokens of a prompt show whether it has opened a thought."""
@@ -36,14 +29,14 @@ def split_reasoning(completion: str, prompt: str = "") -> Response:
     """
     opened = _OPENED.search(prompt)
     text = (opened[0] if opened else "") + completion
-    if _CHANNEL in text:
-        messages = [message.partition(_MESSAGE) for message in text.split(_CHANNEL)[1:]]
-        *thoughts, last = (content.partition(_END)[0] for _, _, content in messages)
+    if CHANNEL in text:
+        messages = [message.partition(MESSAGE) for message in text.split(CHANNEL)[1:]]
+        *thoughts, last = (content.partition(END)[0] for _, _, content in messages)
         if messages[-1][0].startswith("final"):
             return _stripped("\n".join(thoughts), last)
         return _stripped("\n".join([*thoughts, last]), "")
-    text = text.removesuffix(_END)
-    for start, end in _THINK_BLOCKS.items():
+    text = text.removesuffix(END)
+    for start, end in THINK_BLOCKS.items():
         if start in text or end in text:
             reasoning, _, answer = text.rpartition(end)
             if start in answer:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.calls import CallError, check_scores
 from sentinel_market.train.rewards.concurrency import EpisodeExecutor
 from sentinel_market.train.rewards.functions import (
@@ -23,7 +24,7 @@ from sentinel_market.train.rewards.functions import (
     explain_exception,
     warn_when_slow,
 )
-from sentinel_market.train.rewards.inputs import Message, RewardRow
+from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.train.rewards.retries import call_with_retries, is_overloaded, is_transient
 from sentinel_market.utils.errors import RewardError
 

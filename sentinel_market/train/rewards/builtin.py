@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final
 
-from sentinel_market.train.config.rewards import Reward
+from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.train.rewards.answers import split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, unbox

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import Any, Final
 
-from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import format_count, shorten
 

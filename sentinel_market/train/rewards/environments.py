@@ -12,8 +12,9 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from sentinel_market.train.config.environment import Environment
-from sentinel_market.train.config.rewards import Reward
+from sentinel_market.engine.config.environment import Environment
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.batches import (
     RESERVED_METHODS,
     EnvironmentBatch,
@@ -27,7 +28,6 @@ from sentinel_market.train.rewards.functions import (
     name_function,
 )
 from sentinel_market.train.rewards.grading import Grader
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 

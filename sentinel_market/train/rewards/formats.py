@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from pydantic_core import from_json
 
-from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.train.rewards.answers import split_reasoning
 from sentinel_market.train.rewards.inputs import Message
 

@@ -19,6 +19,8 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
 
+from sentinel_market.engine.config.rewards import FIRST_STEP, TrainerState
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.calls import (
     LOGGERS,
     CallError,
@@ -28,7 +30,7 @@ from sentinel_market.train.rewards.calls import (
     wrong_arguments,
 )
 from sentinel_market.train.rewards.concurrency import run_coroutine
-from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.retries import call_with_retries, is_transient
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sentinel_market.train.config.rewards import Reward, as_reward
+from sentinel_market.engine.config.rewards import FIRST_STEP, Reward, TrainerState, as_reward
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.batches import EnvironmentBatch
 from sentinel_market.train.rewards.builtin import score_builtin
 from sentinel_market.train.rewards.functions import call_function, load_function, name_function
-from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import shorten
@@ -78,9 +78,3 @@ def _load_grader(entry: object) -> Grader:
     function = given if callable(given) else load_function(expand_path(reward.file), reward.function)
     file, name = name_function(function)
     return Grader(replace(reward, file=file, function=name), function)
-
-
-def sum_scores(rewards: Sequence[Reward], scores: Sequence[float]) -> float | None:
-    """Return a completion's reward: the weighted sum of its scores that are not NaN, or None if all of them are."""
-    terms = [reward.weight * score for reward, score in zip(rewards, scores, strict=True) if not math.isnan(score)]
-    return math.fsum(terms) if terms else None

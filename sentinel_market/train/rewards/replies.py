@@ -12,7 +12,7 @@ from typing import Any, Final
 from tokenizers import Tokenizer
 from tokenizers.pre_tokenizers import Metaspace
 
-from sentinel_market.train.config.tool_format import TOOL_NAME, ToolFormat
+from sentinel_market.engine.config.tool_format import TOOL_NAME, ToolFormat
 from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten

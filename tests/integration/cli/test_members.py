@@ -20,11 +20,10 @@ from typing import Any
 
 import pytest
 
-from lab.harness.machines import MACHINES
-from lab.harness.ports import find_free_port
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.engine.compute.device import Devices
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.staking import gas_reserve
 from sentinel_market.network.chain.vault import StakeVault
@@ -37,12 +36,13 @@ from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Client
-from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.settings import environment_without_settings, load_settings
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import post_job
+from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
+from testbed.machines import MACHINES
+from testbed.ports import find_free_port
 from tests.support.command_line import PASSWORD, CommandLine
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import post_job
-from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from tests.unit.submitter.support import CLASSES, chat_rows, write_rows
 
 pytestmark = pytest.mark.chain

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.home import running_pid, stop_network
@@ -21,10 +19,12 @@ from sentinel_market.network.manifest import load_network
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION
+from testbed.local_chain import LocalChain
+from testbed.localnet import new_key
+from testbed.ports import find_free_port
+from testbed.small_job import make_spec, make_terms
 from tests.support.command_line import CommandLine
-from tests.support.localnet import new_key
 from tests.support.shared_network import COORDINATOR_ONLY
-from tests.unit.coordinator.support import make_spec, make_terms
 
 pytestmark = pytest.mark.chain
 STRANGER = "0x" + "3" * 40

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from scripts.cli_reference import list_commands
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.manifest import load_network
 from sentinel_market.utils.settings import environment_without_settings
+from testbed.jobs_on_chain import make_report, post_job, slash
+from testbed.local_chain import LocalChain
+from testbed.localnet import UNIT, TestNetwork, new_key
+from testbed.ports import find_free_port
 from tests.support.command_line import PASSWORD
-from tests.support.jobs_on_chain import make_report, post_job, slash
-from tests.support.localnet import UNIT, TestNetwork, new_key
 
 pytestmark = pytest.mark.chain
 

@@ -10,9 +10,9 @@ import pytest
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys import Keystore
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from tests.support.command_line import PASSWORD, CommandLine
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 
 pytestmark = pytest.mark.chain
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from testbed.coordinator import RunningCoordinator
+from testbed.localnet import LocalNet
 from tests.integration.coordinator.support import Parties, Server
-from tests.support.coordinator import RunningCoordinator
-from tests.support.localnet import LocalNet
 
 
 @pytest.fixture(scope="module")

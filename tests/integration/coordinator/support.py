@@ -12,6 +12,8 @@ from typing import Any
 
 import httpx
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import StartSection
 from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.causes import Trigger
@@ -33,13 +35,11 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.protocol.signing import derive_key
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.spec import StartSection
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job, make_report, send_record
-from tests.support.localnet import Party, TestNetwork
-from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import accept_job, make_report, send_record
+from testbed.localnet import Party, TestNetwork
+from testbed.small_job import DIGEST, make_spec, make_terms
 
 _REPLAY_KEY = derive_replay_key("7" * 64)
 CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, DIGEST))

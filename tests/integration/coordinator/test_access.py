@@ -16,8 +16,8 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import AllClearMessage, DivergedMessage, VoteMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
+from testbed.small_job import DATA, make_listing
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
-from tests.unit.coordinator.support import DATA, make_listing
 
 pytestmark = pytest.mark.chain
 

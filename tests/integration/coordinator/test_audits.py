@@ -17,10 +17,10 @@ from sentinel_market.protocol.messages import LinkMessage
 from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.ledger import AuditTally
 from sentinel_market.verification.proofs import make_proof
+from testbed.coordinator import RunningCoordinator, index_all_blocks
+from testbed.jobs_on_chain import make_report, send_record, slash
 from tests.integration.coordinator.support import AUDIT_KEY, Parties, Server, get_status, wait_until
 from tests.integration.coordinator.test_page import get_json
-from tests.support.coordinator import RunningCoordinator, index_all_blocks
-from tests.support.jobs_on_chain import make_report, send_record, slash
 
 pytestmark = pytest.mark.chain
 

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.protocol.costs.storage import plan_storage
-from sentinel_market.train.config.manifest import with_manifest
 from sentinel_market.utils.blobs import digest_blob
+from testbed.localnet import Party
+from testbed.small_job import DATA, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status
-from tests.support.localnet import Party
-from tests.unit.coordinator.support import DATA, make_spec
 
 pytestmark = pytest.mark.chain
 STATE_BYTES = 9 << 20

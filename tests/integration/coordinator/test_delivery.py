@@ -8,8 +8,8 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from lab.harness.prompts import DIGITS_SAMPLING
 from sentinel_market.coordinator.app import get_openapi_schema
+from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     AnswerMessage,
@@ -20,12 +20,12 @@ from sentinel_market.protocol.messages import (
     open_envelope,
     sign_message,
 )
-from sentinel_market.train.config.manifest import with_manifest
 from sentinel_market.utils.blobs import digest_blob
+from testbed.jobs_on_chain import send_record
+from testbed.localnet import Party
+from testbed.prompts import DIGITS_SAMPLING
+from testbed.small_job import DATA, DIGEST, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
-from tests.support.jobs_on_chain import send_record
-from tests.support.localnet import Party
-from tests.unit.coordinator.support import DATA, DIGEST, make_spec
 
 pytestmark = pytest.mark.chain
 

@@ -18,9 +18,9 @@ from sentinel_market.network.chain.vault import Account, StakeVault
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.listing import MAX_OPEN_JOBS
+from testbed.localnet import new_key
+from testbed.small_job import make_listing
 from tests.integration.coordinator.support import Parties, Server, get_status
-from tests.support.localnet import new_key
-from tests.unit.coordinator.support import make_listing
 
 pytestmark = pytest.mark.chain
 

@@ -23,9 +23,9 @@ from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
+from testbed.coordinator import RunningCoordinator, create_faucet_key
+from testbed.localnet import UNIT, LocalNet, new_key
 from tests.integration.coordinator.support import Parties, Server
-from tests.support.coordinator import RunningCoordinator, create_faucet_key
-from tests.support.localnet import UNIT, LocalNet, new_key
 
 pytestmark = pytest.mark.chain
 

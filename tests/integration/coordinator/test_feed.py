@@ -16,9 +16,9 @@ from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, stage_topic
+from testbed.jobs_on_chain import close_round
+from testbed.small_job import DIGEST
 from tests.integration.coordinator.support import Parties, Server, wait_until
-from tests.support.jobs_on_chain import close_round
-from tests.unit.coordinator.support import DIGEST
 
 pytestmark = pytest.mark.chain
 

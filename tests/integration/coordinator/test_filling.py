@@ -18,10 +18,10 @@ from sentinel_market.protocol.costs.storage import plan_storage
 from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.blobs import digest_blob
+from testbed.coordinator import RunningCoordinator
+from testbed.localnet import UNIT
+from testbed.small_job import DATA, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, wait_until
-from tests.support.coordinator import RunningCoordinator
-from tests.support.localnet import UNIT
-from tests.unit.coordinator.support import DATA, make_spec
 
 pytestmark = pytest.mark.chain
 StartServer = Callable[..., Server]

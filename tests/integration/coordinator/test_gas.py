@@ -9,9 +9,9 @@ import pytest
 
 from sentinel_market.protocol.costs.fees import record_cost
 from sentinel_market.protocol.market import GAP
+from testbed.jobs_on_chain import send_record
+from testbed.localnet import LocalNet
 from tests.integration.coordinator.support import Parties
-from tests.support.jobs_on_chain import send_record
-from tests.support.localnet import LocalNet
 
 pytestmark = pytest.mark.chain
 

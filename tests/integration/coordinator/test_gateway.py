@@ -30,8 +30,8 @@ from sentinel_market.network.manifest import digest_manifest
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError
+from testbed.localnet import new_key
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
-from tests.support.localnet import new_key
 
 pytestmark = pytest.mark.chain
 

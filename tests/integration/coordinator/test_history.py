@@ -17,11 +17,11 @@ from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.history.store import DAY
 from sentinel_market.network.chain.client import ChainClient
-from tests.support.coordinator import index_all_blocks
+from testbed.coordinator import index_all_blocks
+from testbed.jobs_on_chain import close_round, make_report, post_job, slash
+from testbed.localnet import UNIT, LocalNet, Party, TestNetwork
+from testbed.small_job import make_spec
 from tests.support.faulty_node import always, faulty_node, result, short_ranges
-from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
-from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
-from tests.unit.coordinator.support import make_spec
 
 pytestmark = pytest.mark.chain
 

@@ -23,7 +23,7 @@ from sentinel_market.protocol.messages import ValidationLossMessage, sign_messag
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError, SpecError
-from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
+from testbed.small_job import DIGEST, make_spec, make_terms
 
 KEY = SigningKey(bytes(31) + b"\x01")
 DOMAIN = Domain(chain_id=1, market=KEY.address, court=KEY.address)

@@ -27,11 +27,11 @@ from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
+from testbed.coordinator import RunningCoordinator, index_all_blocks
+from testbed.jobs_on_chain import send_record, slash
+from testbed.localnet import Party
+from testbed.small_job import COMPUTE_CLASS, DATA, PRICE, make_listing
 from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, wait_until
-from tests.support.coordinator import RunningCoordinator, index_all_blocks
-from tests.support.jobs_on_chain import send_record, slash
-from tests.support.localnet import Party
-from tests.unit.coordinator.support import COMPUTE_CLASS, DATA, PRICE, make_listing
 
 pytestmark = pytest.mark.chain
 

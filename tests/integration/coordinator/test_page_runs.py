@@ -14,12 +14,12 @@ from sentinel_market.network.chain.pools import Pools
 from sentinel_market.protocol.pool import BACKER_LIMITS, POSTING_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.version import PROTOCOL_VERSION
+from testbed.coordinator import RunningCoordinator
+from testbed.localnet import UNIT, LocalNet
+from testbed.small_job import make_listing, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.integration.coordinator.test_page import fetch, get_json
-from tests.support.coordinator import RunningCoordinator
-from tests.support.localnet import UNIT, LocalNet
 from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool, pledge
-from tests.unit.coordinator.support import make_listing, make_spec
 
 pytestmark = pytest.mark.chain
 

@@ -10,6 +10,7 @@ import pytest
 from sentinel_market.network.transport.client import CoordinatorClient, _warn_of_store
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
+from testbed.small_job import DIGEST
 from tests.integration.coordinator.test_hostile_coordinator import (
     DOMAIN,
     KEY,
@@ -19,7 +20,6 @@ from tests.integration.coordinator.test_hostile_coordinator import (
     response,
     serve_hostile,
 )
-from tests.unit.coordinator.support import DIGEST
 
 BLOB = b"a merged update"
 SIGNED_PATH = "/bucket/blob?signature=secret"

@@ -8,11 +8,11 @@ import pytest
 from sqlalchemy import select
 
 from sentinel_market.coordinator.database.tables import BLOBS
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.protocol.job import RoundsSection, TokenizerSection
-from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
+from testbed.small_job import DATA
 from tests.integration.coordinator.support import Parties, Server, get_status, tensor_file, wait_until
-from tests.unit.coordinator.support import DATA
 
 pytestmark = pytest.mark.chain
 DAY = 86_400

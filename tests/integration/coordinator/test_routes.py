@@ -35,12 +35,12 @@ from sentinel_market.protocol.messages import sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.blobs import digest_blob
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import encode_calldata
+from testbed.localnet import Party, new_key
+from testbed.small_job import DATA, make_listing
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import encode_calldata
-from tests.support.localnet import Party, new_key
 from tests.support.open_runs import open_pool
-from tests.unit.coordinator.support import DATA, make_listing
 
 pytestmark = pytest.mark.chain
 

@@ -21,11 +21,11 @@ from sentinel_market.coordinator.gateway.rpc_relay import MAX_RESPONSE_BYTES
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import TransactionRejectedError
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import encode_calldata
+from testbed.localnet import UNIT, new_key
 from tests.integration.coordinator.support import Parties, Server, wait_until
-from tests.support.coordinator import RunningCoordinator
 from tests.support.faulty_node import KEY, FaultyNode, always, error, faulty_node, result
-from tests.support.jobs_on_chain import encode_calldata
-from tests.support.localnet import UNIT, new_key
 
 pytestmark = pytest.mark.chain
 

@@ -22,9 +22,9 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.waits import MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.settings import load_settings
+from testbed.coordinator import index_all_blocks
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.integration.coordinator.test_page import get_json
-from tests.support.coordinator import index_all_blocks
 
 pytestmark = pytest.mark.chain
 

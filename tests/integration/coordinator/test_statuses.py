@@ -15,8 +15,8 @@ from sentinel_market.network.transport.api import MAX_STATUS_BYTES
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.status import MAX_AWAITED, Awaited, Status
+from testbed.small_job import WORKER
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
-from tests.unit.coordinator.support import WORKER
 
 pytestmark = pytest.mark.chain
 

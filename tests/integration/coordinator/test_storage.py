@@ -24,9 +24,9 @@ from sentinel_market.protocol.costs.storage import checkpoint_bytes, plan_storag
 from sentinel_market.protocol.messages import Envelope, Reason, VoteMessage, sign_message
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, MalformedError
+from testbed.coordinator import RunningCoordinator
+from testbed.small_job import DATA
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
-from tests.support.coordinator import RunningCoordinator
-from tests.unit.coordinator.support import DATA
 
 pytestmark = pytest.mark.chain
 StartServer = Callable[..., Server]

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import CutMessage, QualifyingStepMessage, Signed, open_envelope
 from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_roster, plan_round
-from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.proofs import make_proof
+from testbed.jobs_on_chain import send_record
+from testbed.localnet import Party
 from tests.integration.coordinator.support import AUDIT_KEY, CLAIM, Parties, Server, get_status, tensor_file, wait_until
 from tests.integration.coordinator.test_page import get_json
-from tests.support.jobs_on_chain import send_record
-from tests.support.localnet import Party
 
 pytestmark = pytest.mark.chain
 LOCAL_STEPS = 4

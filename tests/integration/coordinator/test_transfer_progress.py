@@ -9,8 +9,8 @@ import pytest
 from sentinel_market.network.transport import progress
 from sentinel_market.submitter.transfers import upload_files
 from sentinel_market.utils.blobs import digest_blob
+from testbed.small_job import DATA
 from tests.integration.coordinator.support import Parties, Server
-from tests.unit.coordinator.support import DATA
 
 pytestmark = pytest.mark.chain
 

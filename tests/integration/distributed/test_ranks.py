@@ -16,24 +16,25 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from lab.harness.pipeline import padding_mask
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.architecture import get_layers, get_meta_model
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.stages.sharding import require_shardable
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import Update, compute_update
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.estimates import memory
+from sentinel_market.estimates.memory import rank_device_bytes
 from sentinel_market.node import rank
 from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update, compute_update
-from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.estimates import memory
-from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.verification.claims import digest_update
-from tests.support.models import ALL_CONFIGS, chats, load_test_model, make_job_spec, write_model
+from testbed.models import ALL_CONFIGS, chats, load_test_model, make_job_spec, write_model
+from testbed.pipeline import padding_mask
 from tests.support.quantized import make_quantized_model
 
 Models = Callable[..., ModelSection]

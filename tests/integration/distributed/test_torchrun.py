@@ -18,15 +18,15 @@ import psutil
 import pytest
 
 from lab.bench.programs import post_job
-from lab.harness.network import COORDINATOR, PASSWORD, WITHOUT_FEES, LabNetwork
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.node.job_process import native_class
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
+from testbed.market import make_spec
+from testbed.models import chats, load_test_model, write_model
+from testbed.network import COORDINATOR, PASSWORD, WITHOUT_FEES, LabNetwork
 from tests.e2e.test_killed import assert_exact
-from tests.support.market import make_spec
-from tests.support.models import chats, load_test_model, write_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]
 

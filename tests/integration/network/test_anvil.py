@@ -15,8 +15,6 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history import indexer as indexer_module
 from sentinel_market.coordinator.history.queries import History
@@ -24,8 +22,10 @@ from sentinel_market.network.testnet import anvil as anvil_module
 from sentinel_market.network.testnet.anvil import Anvil
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.settings import host_of
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, LocalNet, TestNetwork, new_key
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.local_chain import LocalChain
+from testbed.localnet import UNIT, LocalNet, TestNetwork, new_key
+from testbed.ports import find_free_port
 
 pytestmark = pytest.mark.chain
 FIRST_WELL_KNOWN_ACCOUNT = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"

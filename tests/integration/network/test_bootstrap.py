@@ -16,7 +16,7 @@ from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.utils.errors import ChainMismatchError
 from sentinel_market.utils.settings import load_settings
-from tests.support.localnet import LocalNet
+from testbed.localnet import LocalNet
 
 pytestmark = pytest.mark.chain
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.utils.errors import ChainMismatchError, ConfigError, TransactionRejectedError
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, LocalNet, TestNetwork, new_key
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.localnet import UNIT, LocalNet, TestNetwork, new_key
+from testbed.ports import find_free_port
 
 pytestmark = pytest.mark.chain
 

@@ -21,9 +21,9 @@ from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.localnet import UNIT, WALLET, LocalNet, TestNetwork, new_key
 from tests.support.faulty_node import MODES, SEND, Fault, FaultyNode, Request, always, error, faulty_node, result
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, WALLET, LocalNet, TestNetwork, new_key
 
 pytestmark = pytest.mark.chain
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.launch import run_network
 from sentinel_market.network.join import join_network
 from sentinel_market.utils.errors import ConfigError, FatalError
 from sentinel_market.utils.settings import Settings, load_settings
+from testbed.local_chain import LocalChain
+from testbed.ports import find_free_port
 
 
 @pytest.fixture

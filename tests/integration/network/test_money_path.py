@@ -10,8 +10,8 @@ from eth_typing import HexStr
 from sentinel_market.protocol.market import GAP, LeaseId, Report, RoundRecord, Work
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import TransactionRejectedError
-from tests.support.jobs_on_chain import accept_job, close_round, make_report, make_terms, post_job, slash
-from tests.support.localnet import UNIT, WALLET, LocalNet, new_key
+from testbed.jobs_on_chain import accept_job, close_round, make_report, make_terms, post_job, slash
+from testbed.localnet import UNIT, WALLET, LocalNet, new_key
 
 pytestmark = pytest.mark.chain
 

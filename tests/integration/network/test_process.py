@@ -13,10 +13,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from lab.harness.local_chain import LocalChain
 from sentinel_market.network.testnet.process import ServerProcess, wait_until_ready
 from sentinel_market.utils.errors import ChainMismatchError, ConfigError
-from tests.support.localnet import LocalNet
+from testbed.local_chain import LocalChain
+from testbed.localnet import LocalNet
 
 PARENT = """
 import sys, time

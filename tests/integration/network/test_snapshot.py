@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from sentinel_market.node.snapshot import poll_job
-from tests.support.jobs_on_chain import close_round, post_job
-from tests.support.localnet import UNIT, LocalNet
-from tests.unit.coordinator.support import make_spec
+from testbed.jobs_on_chain import close_round, post_job
+from testbed.localnet import UNIT, LocalNet
+from testbed.small_job import make_spec
 
 pytestmark = pytest.mark.chain
 

@@ -5,25 +5,21 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from lab.harness.honest import train_on_records
-from lab.harness.pipeline import train_step
-from lab.harness.prompts import digits_corpus
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.claims import StepClaim
-from tests.support.localnet import Party
-from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market
-from tests.support.models import chats, pairs
-
-
-def build_stages(spec: JobSpec) -> list[StageModel]:
-    num_stages, portable = spec.parallelism.stages, spec.compute_class.kind == "portable"
-    return [StageModel(spec.model, stage, num_stages, portable=portable) for stage in range(num_stages)]
+from testbed.honest import build_stages, train_on_records
+from testbed.localnet import Party
+from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market
+from testbed.models import chats, pairs
+from testbed.pipeline import train_step
+from testbed.prompts import digits_corpus
 
 
 def train_honestly(

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.train.config.spec import ModelSection
-from tests.support.localnet import LocalNet
-from tests.support.market import Market, run_market
-from tests.support.models import load_test_model, write_model
+from sentinel_market.engine.config.spec import ModelSection
+from testbed.localnet import LocalNet
+from testbed.market import Market, run_market
+from testbed.models import load_test_model, write_model
 from worker.run import TrainingRun
 
 

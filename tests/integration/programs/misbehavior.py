@@ -9,6 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, RoundRecord
@@ -22,12 +24,10 @@ from sentinel_market.protocol.messages import (
     open_envelope,
     sign_message,
 )
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.verification.evidence import encode_evidence
+from testbed.localnet import Party
+from testbed.market import Market
 from tests.integration.programs.checks import assert_complete, compute_first_claims, dropped_accounts
-from tests.support.localnet import Party
-from tests.support.market import Market
 from worker.trainer import StageTrainer
 
 

@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 
 from lab.attacks.trainers import make_cheating_trainer
-from lab.harness.honest import train_on_records
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, FindingMessage, UpdateMessage, ValidationLossMessage
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards.environments import load_environment
-from tests.integration.programs.checks import assert_slashed, build_stages, dropped_accounts, read_wait
-from tests.support.agents import Guess, guess_corpus, guess_settings, load_agent
-from tests.support.market import STAKE, Market, make_spec
+from sentinel_market.train.rewards.responder import EnvironmentResponder
+from testbed.agents import Guess, guess_corpus, guess_settings, load_agent
+from testbed.honest import build_stages, train_on_records
+from testbed.market import STAKE, Market, make_spec
+from tests.integration.programs.checks import assert_slashed, dropped_accounts, read_wait
 
 pytestmark = pytest.mark.chain
 

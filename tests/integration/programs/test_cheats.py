@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from sentinel_market.cli.case import read_cases
 from sentinel_market.cli.main import cli
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import RoundsSection
@@ -25,10 +26,11 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import Settings
 from sentinel_market.verification.evidence_folder import FALSE_STEP_FILE
+from testbed.market import STAKE, VERIFIER_PRICE, Market, make_spec, open_policy
+from testbed.models import cpu_class, load_test_model, write_model
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts, paid_steps
 from tests.integration.programs.misbehavior import (
     frame_worker,
@@ -37,8 +39,6 @@ from tests.integration.programs.misbehavior import (
     tampering_client,
 )
 from tests.support.command_line import PASSWORD, CommandLine
-from tests.support.market import STAKE, VERIFIER_PRICE, Market, make_spec, open_policy
-from tests.support.models import cpu_class, load_test_model, write_model
 from verifier.audits.replays import find_false_claim
 from verifier.service import serve
 from worker.trainer import StageTrainer

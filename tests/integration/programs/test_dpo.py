@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 import torch
 
+from sentinel_market.engine.config.spec import PPM, ModelSection
+from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.protocol.messages import ValidationLossMessage
-from sentinel_market.train.config.spec import PPM, ModelSection
-from sentinel_market.train.models.initialization import make_initial_weights
+from testbed.localnet import LocalNet
+from testbed.market import make_spec, run_market
+from testbed.models import pairs
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
 from tests.integration.programs.misbehavior import lying_trainer
-from tests.support.localnet import LocalNet
-from tests.support.market import make_spec, run_market
-from tests.support.models import pairs
 
 pytestmark = pytest.mark.chain
 

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.store import add_base_model, store_folder
 from sentinel_market.node import job_process, rank
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.models.store import add_base_model, store_folder
 from sentinel_market.utils.errors import DeviceError
+from testbed.jobs_on_chain import accept_job
+from testbed.market import STAKE, Market, make_spec, worker_options
+from testbed.models import cpu_class, load_test_model, write_model
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.support import hostile_code
-from tests.support.jobs_on_chain import accept_job
-from tests.support.market import STAKE, Market, make_spec, worker_options
-from tests.support.models import cpu_class, load_test_model, write_model
 from worker import service as worker_service
 
 pytestmark = pytest.mark.chain

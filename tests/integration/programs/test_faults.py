@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import FatalError
+from testbed.localnet import LocalNet, run_localnet
+from testbed.market import STAKE, Market, make_spec, run_market
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.integration.programs.misbehavior import hanging_trainer
 from tests.support.faulty_node import MODES, faulty_node
-from tests.support.localnet import LocalNet, run_localnet
-from tests.support.market import STAKE, Market, make_spec, run_market
 
 pytestmark = pytest.mark.chain
 

@@ -9,24 +9,24 @@ import pytest
 
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.trainers import make_cheating_trainer
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, ValidationLossMessage
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.rewards.builtin import score_builtin
 from sentinel_market.train.rewards.inputs import Completion
+from testbed.localnet import Party
+from testbed.market import Market, make_spec
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 from tests.integration.programs.checks import (
     assert_complete,
     assert_slashed,
     dropped_accounts,
 )
-from tests.support.localnet import Party
-from tests.support.market import Market, make_spec
 
 pytestmark = pytest.mark.chain
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection, StartSection
 from sentinel_market.node.presence import Presence
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.train.config.spec import ModelSection, StartSection
 from sentinel_market.utils.errors import TransactionRejectedError
+from testbed.jobs_on_chain import accept_job, close_round
+from testbed.market import STAKE, Market, make_spec
 from tests.integration.programs.checks import assert_complete
-from tests.support.jobs_on_chain import accept_job, close_round
-from tests.support.market import STAKE, Market, make_spec
 from verifier.jobs.acceptance import Inspection, inspect_job
 
 pytestmark = pytest.mark.chain

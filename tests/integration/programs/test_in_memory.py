@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.market import MAX_IDLE_SECONDS, Report, RoundRecord
 from sentinel_market.protocol.messages import CASES_TOPIC, VERDICTS_TOPIC, ReportMessage, sign_message
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, TransactionRejectedError
-from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
-from tests.support.jobs_on_chain import make_acceptance, make_record
-from tests.support.market import make_spec, run_market
-from tests.support.scripted_job import FIRST, ScriptedJob
+from testbed.in_memory import JOB, MIN_HOLD_SECONDS
+from testbed.jobs_on_chain import make_acceptance, make_record
+from testbed.market import make_spec, run_market
+from testbed.scripted_job import FIRST, ScriptedJob
 
 pytestmark = pytest.mark.chain
 

@@ -13,22 +13,22 @@ from typing import Any
 import pytest
 from torch import Tensor
 
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.submitter import Client, Options
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError
 from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.text import short_address
+from testbed.localnet import UNIT, LocalNet, Party
+from testbed.machines import MACHINES
+from testbed.market import STAKE, Market, Program, make_spec, run_market
+from testbed.models import cpu_class
 from tests.integration.programs.checks import assert_complete, dropped_accounts, read_wait
-from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import STAKE, Market, Program, make_spec, run_market
-from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 from worker.trainer import StageTrainer
 

@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 from torch import Tensor
 
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.submitter import Client, Options
 from sentinel_market.submitter.verify import verify_result
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
-from tests.support.localnet import UNIT
-from tests.support.market import Market
-from tests.support.models import cpu_class
+from testbed.localnet import UNIT
+from testbed.machines import MACHINES
+from testbed.market import Market
+from testbed.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 from worker.trainer import StageTrainer
 

@@ -9,16 +9,16 @@ from typing import Any
 import httpx
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import TransactionRejectedError
+from testbed.localnet import UNIT, LocalNet, Party
+from testbed.market import DEPOSIT, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
+from testbed.models import load_test_model
 from tests.integration.programs.checks import read_wait
-from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import DEPOSIT, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
-from tests.support.models import load_test_model
 
 pytestmark = pytest.mark.chain
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.node.job_process import JobProcess
@@ -18,12 +19,11 @@ from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.throttle import Throttle
+from testbed.localnet import LocalNet
+from testbed.market import STAKE, Market, Program, make_spec, open_policy, run_market, worker_options
 from tests.integration.programs.test_prices import make_policy
-from tests.support.localnet import LocalNet
-from tests.support.market import STAKE, Market, Program, make_spec, open_policy, run_market, worker_options
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer

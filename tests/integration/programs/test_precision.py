@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.engine.config.spec import ModelSection
+from testbed.localnet import LocalNet
+from testbed.market import make_spec, run_market
 from tests.integration.programs.checks import assert_slashed, paid_steps
 from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
-from tests.support.localnet import LocalNet
-from tests.support.market import make_spec, run_market
 
 pytestmark = pytest.mark.chain
 

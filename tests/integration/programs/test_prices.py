@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.measurement import measure_machine
@@ -18,12 +18,12 @@ from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.submitter import Client, Options
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
-from tests.support.localnet import UNIT, LocalNet
-from tests.support.market import STAKE, Market, make_spec, run_market
-from tests.support.models import cpu_class
+from testbed.localnet import UNIT, LocalNet
+from testbed.machines import MACHINES
+from testbed.market import STAKE, Market, make_spec, run_market
+from testbed.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 
 pytestmark = pytest.mark.chain

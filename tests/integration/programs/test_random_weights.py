@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.protocol.messages import ValidationLossMessage
+from testbed.market import Market, make_spec
+from testbed.models import CONFIGS, load_test_model
 from tests.integration.programs.checks import assert_complete, dropped_accounts
-from tests.support.market import Market, make_spec
-from tests.support.models import CONFIGS, load_test_model
 
 pytestmark = pytest.mark.chain
 

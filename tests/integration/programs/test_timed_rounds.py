@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.node import rank
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.models.layout import ParameterSpec
+from testbed.market import Market, make_spec
+from testbed.models import load_test_model, write_model
 from tests.integration.programs.checks import assert_complete, dropped_accounts
-from tests.support.market import Market, make_spec
-from tests.support.models import load_test_model, write_model
 from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain

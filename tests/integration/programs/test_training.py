@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from lab.harness.pipeline import evaluate_loss
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.inputs import training_config, validation_batch
 from sentinel_market.protocol.messages import ValidationLossMessage
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.inputs import training_config, validation_batch
-from tests.integration.programs.checks import assert_complete, build_stages, dropped_accounts
-from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market, make_spec
-from tests.support.models import chats
+from testbed.honest import build_stages
+from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market, make_spec
+from testbed.models import chats
+from testbed.pipeline import evaluate_loss
+from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.support.streaming import stream_as_verifier
 
 pytestmark = pytest.mark.chain

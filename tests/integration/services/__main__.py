@@ -8,7 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.integration.services.servers import find_haproxy, find_postgres, find_seaweedfs
+from testbed.servers import find_haproxy, find_postgres, find_seaweedfs
 
 _NO_TESTS = 5
 """The exit code of pytest if nothing is selected."""

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from testbed.coordinator import RunningCoordinator
+from testbed.servers import Postgres, Seaweed, run_postgres, run_seaweedfs
 from tests.integration.conftest import localnet as localnet  # noqa: PLC0414
 from tests.integration.coordinator.conftest import parties as parties  # noqa: PLC0414
 from tests.integration.coordinator.conftest import server as server  # noqa: PLC0414
 from tests.integration.coordinator.support import Parties, Server
-from tests.integration.services.servers import Postgres, Seaweed, run_postgres, run_seaweedfs
-from tests.support.coordinator import RunningCoordinator
 
 
 class ScaledServer(Server):

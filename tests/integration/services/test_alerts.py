@@ -11,8 +11,8 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.coordinator import RunningCoordinator
-from tests.support.localnet import LocalNet
+from testbed.coordinator import RunningCoordinator
+from testbed.localnet import LocalNet
 
 pytestmark = pytest.mark.prometheus
 RULES, RULE_TESTS = (Path(__file__).parents[3] / "deploy" / name for name in ("alerts.yml", "alerts_test.yml"))

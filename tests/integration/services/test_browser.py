@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 from torch import Tensor
 
-from lab.harness.machines import MACHINES
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.measurement import measure_machine
 from sentinel_market.node.participant import Participant
@@ -27,18 +28,17 @@ from sentinel_market.protocol.messages import M, ReportMessage, Signed, Validati
 from sentinel_market.protocol.pool import Proposal
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
 from sentinel_market.protocol.status import Status
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from sentinel_market.verification.proofs import make_proof
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import accept_job, make_report, send_record, slash
+from testbed.localnet import UNIT, Party, run_localnet
+from testbed.machines import MACHINES
+from testbed.market import STAKE, Market, make_spec, run_market
+from testbed.models import load_test_model, write_model
+from testbed.small_job import make_update
 from tests.integration.coordinator.support import AUDIT_KEY
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job, make_report, send_record, slash
-from tests.support.localnet import UNIT, Party, run_localnet
-from tests.support.market import STAKE, Market, make_spec, run_market
-from tests.support.models import load_test_model, write_model
 from tests.support.open_runs import TOKENIZER, open_pool, pledge
-from tests.unit.coordinator.support import make_update
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from lab.harness.local_chain import LocalChain
-from lab.harness.ports import find_free_port
 from sentinel_market.network.testnet import anvil as anvil_module
-from tests.support.localnet import run_localnet
+from testbed.local_chain import LocalChain
+from testbed.localnet import run_localnet
+from testbed.ports import find_free_port
 
 pytestmark = pytest.mark.browser
 ACCOUNT = "0x" + "12" * 20

@@ -16,16 +16,16 @@ from pathlib import Path
 import httpx
 import pytest
 
-from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.tls import client_context
+from testbed.localnet import LocalNet, Party, TestNetwork
+from testbed.market import Market, make_spec
+from testbed.models import load_test_model, write_model
+from testbed.ports import find_free_port
+from testbed.servers import ROOT, Postgres, Seaweed, find_haproxy, read_compose_services, run_server
 from tests.integration.programs.checks import assert_complete, dropped_accounts
-from tests.integration.services.servers import ROOT, Postgres, Seaweed, find_haproxy, read_compose_services, run_server
-from tests.support.localnet import LocalNet, Party, TestNetwork
-from tests.support.market import Market, make_spec
-from tests.support.models import load_test_model, write_model
 
 pytestmark = [pytest.mark.postgres, pytest.mark.s3, pytest.mark.proxy]
 

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lab.harness.ports import find_free_port
 from sentinel_market.protocol.messages import Envelope, sign_message
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from testbed.ports import find_free_port
+from testbed.servers import Postgres
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
-from tests.integration.services.servers import Postgres
 
 pytestmark = [pytest.mark.postgres, pytest.mark.s3]
 StartServer = Callable[..., Server]

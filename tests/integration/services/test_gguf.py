@@ -20,16 +20,16 @@ from peft import AutoPeftModelForCausalLM
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaTokenizer
 
 import sentinel_market
-from lab.harness.ports import find_free_port
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf, make_modelfile
 from sentinel_market.utils.errors import ConfigError
-from tests.integration.services.servers import ROOT, run_server
+from testbed.ports import find_free_port
+from testbed.servers import ROOT, run_server
+from testbed.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 from tests.support.own_tokenizers import HARD_TEXT, train_tokenizer
-from tests.support.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 
 pytestmark = [pytest.mark.gguf, pytest.mark.timeout(900)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.services.servers import Postgres
+from testbed.servers import Postgres
 from tests.unit.coordinator.test_migrations import (  # noqa: F401
     outdated,
     test_a_database_with_an_unknown_schema_is_refused,

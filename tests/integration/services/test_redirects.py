@@ -11,14 +11,14 @@ from pathlib import Path
 import httpx
 import pytest
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.train.config.manifest import CheckpointManifest
+from testbed.coordinator import RunningCoordinator
+from testbed.localnet import Party
+from testbed.servers import Seaweed
 from tests.integration.coordinator.support import Parties, Server
 from tests.integration.coordinator.test_swarm import Swarm
-from tests.integration.services.servers import Seaweed
-from tests.support.coordinator import RunningCoordinator
-from tests.support.localnet import Party
 
 pytestmark = pytest.mark.s3
 SIZE = 100_000

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.coordinator.storage import s3
-from tests.integration.services.servers import Seaweed
+from testbed.servers import Seaweed
 
 pytestmark = pytest.mark.s3
 PART_BYTES = 5 << 20

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from sentinel_market.coordinator.database.database import Database
-from tests.integration.services.servers import Postgres
+from testbed.servers import Postgres
 from tests.unit.coordinator.test_database import (  # noqa: F401
     test_a_slot_computes_as_long_as_its_lease_states_and_at_most_while_it_is_held,
 )

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from tests.support.localnet import LocalNet
-from tests.support.market import Market, run_market
-from tests.support.models import load_test_model, write_model
+from testbed.localnet import LocalNet
+from testbed.market import Market, run_market
+from testbed.models import load_test_model, write_model
 
 
 @pytest.fixture(scope="session")

@@ -10,8 +10,8 @@ import pytest
 from sentinel_market.submitter import Client
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE
+from testbed import agents
 from tests.integration.submitter.test_client import Submitter, sam, sentinel
-from tests.support import agents
 from tests.unit.submitter.support import write_rows
 
 __all__ = ["sam"]

@@ -21,8 +21,10 @@ import httpx
 import pytest
 from click.testing import CliRunner
 
-from lab.harness.machines import TEST_MARKET
 from sentinel_market.cli.main import cli
+from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import sharded_bytes
@@ -34,12 +36,9 @@ from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import StartSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import write_result
 from sentinel_market.train.output.record import read_record
@@ -50,12 +49,13 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
+from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import accept_job, send_record
+from testbed.localnet import UNIT, LocalNet, Party
+from testbed.machines import TEST_MARKET
+from testbed.market import Market, run_market
+from testbed.models import cpu_class
 from tests.support.checkpoints import read_checkpoints
-from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job, send_record
-from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import Market, run_market
-from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows, listing, write_rows
 
 pytestmark = pytest.mark.chain
@@ -121,7 +121,7 @@ def sam(
 @pytest.fixture
 def small_shards(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the submitter's data by many shards of 256 tokens, and suspend a job soon after one is missing."""
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 256)
     monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
     monkeypatch.setattr("verifier.rounds.shards.SHARD_WAIT_SECONDS", 5)  # It runs on the machine's clock.
     write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
@@ -416,7 +416,7 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
 def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 1024)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 1024)
     monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
     write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(1000)])
     sam.coordinator.stop()

@@ -8,20 +8,20 @@ from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.engine.config.manifest import with_manifest
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.submitter import Options, Quote, transfers
-from sentinel_market.train.config.manifest import with_manifest
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.version import PROTOCOL_VERSION
+from testbed.jobs_on_chain import accept_job, make_record, send_record
 from tests.integration.submitter.test_client import Submitter
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
-from tests.support.jobs_on_chain import accept_job, make_record, send_record
 
 pytestmark = pytest.mark.chain
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.bench.cost_split import SCENARIOS, run_scenario
-from tests.support.localnet import LocalNet
+from testbed.localnet import LocalNet
 
 pytestmark = pytest.mark.chain
 

@@ -11,6 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from lab.demo.report import write_report
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause, Trigger
 from sentinel_market.protocol.market import GAP, RoundRecord, Work
@@ -37,10 +41,6 @@ from sentinel_market.submitter.progress import JobProgress, PaceReader
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.blobs import digest_blob
@@ -49,10 +49,10 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.proofs import make_proof
-from tests.support.jobs_on_chain import accept_job, close_round, training_losses
-from tests.support.localnet import Party
-from tests.support.market import Market, make_spec
-from tests.support.models import chats
+from testbed.jobs_on_chain import accept_job, close_round, training_losses
+from testbed.localnet import Party
+from testbed.market import Market, make_spec
+from testbed.models import chats
 from tests.unit.train.output.test_folder import forge_record
 
 pytestmark = pytest.mark.chain

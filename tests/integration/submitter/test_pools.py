@@ -30,9 +30,9 @@ from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError, TransactionRejectedError
 from sentinel_market.utils.settings import load_settings
+from testbed.jobs_on_chain import accept_job, close_round
+from testbed.localnet import UNIT, Party
 from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
-from tests.support.jobs_on_chain import accept_job, close_round
-from tests.support.localnet import UNIT, Party
 
 pytestmark = pytest.mark.chain
 DAY = 86_400

@@ -10,6 +10,9 @@ import pytest
 from torch import Tensor
 
 from lab.demo.report import write_report
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.status import Status
@@ -18,15 +21,12 @@ from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import ConfigError
-from tests.support.jobs_on_chain import accept_job, training_losses
-from tests.support.market import Market, make_spec
+from testbed.jobs_on_chain import accept_job, training_losses
+from testbed.market import Market, make_spec
 from tests.unit.train.output.test_folder import forge_record
 from verifier.rounds.solo import SoloTracker
 from verifier.steps.tracker import StepStatus

@@ -20,9 +20,9 @@ from typing import Final
 import pytest
 
 from lab.bench.namespaces import run_command
-from lab.harness.forking import ModuleProgram, PreloadedSupervisor
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.supervisor import Supervisor
+from testbed.forking import ModuleProgram, PreloadedSupervisor
 from tests.support.command_line import PASSWORD
 
 VERIFIERS: Final = ("verifier-1", "verifier-2", "verifier-3")

@@ -8,7 +8,7 @@ import tempfile
 from importlib import import_module
 from pathlib import Path
 
-from lab.harness import preload
+from testbed import preload
 
 run = preload.run
 

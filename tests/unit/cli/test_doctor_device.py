@@ -12,16 +12,16 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from lab.harness.machines import MACHINES
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.compute.fusion import Implementation
-from sentinel_market.train.engine.self_test import RUN_VECTORS, SelfTest
-from sentinel_market.train.engine.vectors import load_vectors
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.compute.fusion import Implementation
+from sentinel_market.engine.conformance.self_test import RUN_VECTORS, SelfTest
+from sentinel_market.engine.conformance.vectors import load_vectors
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
 from sentinel_market.utils.isolation import fork_launcher
+from testbed.machines import MACHINES
+from testbed.models import cpu_class
+from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
 from tests.support.command_line import CommandLine
-from tests.support.models import cpu_class
-from tests.support.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
 from worker import device_check
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from sentinel_market.cli.membership.classes import OfferedClasses, describe_classes, require_served_class
-from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.network.chain.test_files_and_errors import NETWORK
 from tests.unit.submitter.support import CLASSES, PORTABLE, listing

@@ -13,7 +13,7 @@ from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.protocol.messages import AuditMessage, LinkMessage
-from tests.unit.coordinator.support import DIGEST, WORKER, make_spec, make_terms, make_update
+from testbed.small_job import DIGEST, WORKER, make_spec, make_terms, make_update
 
 
 @pytest.fixture

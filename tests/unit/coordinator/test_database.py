@@ -23,7 +23,7 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.protocol.signing import SigningKey
-from tests.unit.coordinator.support import DIGEST, make_listing, make_update
+from testbed.small_job import DIGEST, make_listing, make_update
 from tests.unit.worker.support import accepted_job
 
 

@@ -11,7 +11,7 @@ from sentinel_market.coordinator.services.delivery import _is_stage_input
 from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import stage_topic
-from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
+from testbed.small_job import DIGEST, make_spec, make_terms
 
 
 @pytest.mark.parametrize(("reader", "may_read"), [("sender", False), ("receiver", True), ("former worker", False)])

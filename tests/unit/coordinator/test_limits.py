@@ -13,6 +13,7 @@ from sentinel_market.coordinator.storage.limits import (
     compute_storage_limits,
     max_message_bytes,
 )
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.costs.fees import storage_fee
 from sentinel_market.protocol.costs.storage import (
@@ -38,9 +39,8 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.verification.proofs import make_proof
-from tests.unit.coordinator.support import DIGEST, WORKER, make_spec, make_terms, make_update
+from testbed.small_job import DIGEST, WORKER, make_spec, make_terms, make_update
 
 SETTINGS = CoordinatorSettings(directory=Path())
 ADDRESS = "0x" + "a" * 40

@@ -11,11 +11,11 @@ from sentinel_market.coordinator.services.blob_kinds import (
     is_update,
     may_be_shard,
 )
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.payloads import encode_merged, encode_update, save_output
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.payloads import encode_merged, encode_update, save_output
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 
 def test_only_the_outputs_of_a_microbatch_count_as_one() -> None:

@@ -12,7 +12,7 @@ from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.verification.ledger import AuditLedger
 from sentinel_market.verification.proofs import make_proof
-from tests.unit.coordinator.support import DIGEST, make_spec, make_update
+from testbed.small_job import DIGEST, make_spec, make_update
 
 
 def test_a_step_is_audited_only_with_a_signed_proof_in_every_stage() -> None:

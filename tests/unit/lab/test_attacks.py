@@ -11,11 +11,11 @@ from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
 from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
 from lab.bench.skipping import STRATEGIES, SwarmCheat, measure_earnings, play_cheat
-from lab.harness.workloads import Workload, sampling_spec, tiny_workload
+from sentinel_market.engine.config.spec import ModelSection, Precision
+from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.spec import ModelSection, Precision
-from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.verification.ema_check import run_ema_check
+from testbed.workloads import Workload, sampling_spec, tiny_workload
 from tests.unit.support import corpus, make_config
 
 LONG_JOB = sampling_spec(steps=100_000, round_steps=10, num_audits=20)

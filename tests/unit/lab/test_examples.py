@@ -13,8 +13,9 @@ import click
 import pytest
 
 from sentinel_market.cli.main import cli
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.grading import load_graders
-from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.train.rewards.inputs import Completion
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

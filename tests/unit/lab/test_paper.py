@@ -10,7 +10,7 @@ from lab.attacks.swarm import SwarmCheat
 from lab.bench.paper import describe_checks, print_results, start_run, train_side_by_side
 from lab.bench.paper_figure import draw_losses
 from lab.bench.paper_jobs import Setup, VerifiedRun
-from tests.support.scripted_job import overflow
+from testbed.scripted_job import overflow
 
 pytestmark = pytest.mark.slow
 

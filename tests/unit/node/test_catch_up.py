@@ -11,15 +11,15 @@ from unittest.mock import Mock, patch
 import pytest
 import torch
 
+from sentinel_market.engine.compute.mapped import to_buffer
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import BlobMissingError, CachedState, CheckpointSource
 from sentinel_market.node.outbox import store_blob
-from sentinel_market.train.compute.mapped import to_buffer
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.utils.errors import DiskError, StoppedError
 from sentinel_market.utils.mapped import find_file
-from tests.support.in_memory import JOB, MemoryCoordinator
-from tests.support.scripted_job import ScriptedJob, StartJob
+from testbed.in_memory import JOB, MemoryCoordinator
+from testbed.scripted_job import ScriptedJob, StartJob
 
 pytestmark = pytest.mark.slow
 

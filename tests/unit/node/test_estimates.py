@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lab.harness.machines import MACHINES
-from lab.harness.shapes import llama_spec
 from sentinel_market.node.estimates.machines import is_fast_enough
 from sentinel_market.protocol.job import RoundsSection
+from testbed.machines import MACHINES
+from testbed.shapes import llama_spec
 
 
 def test_a_worker_refuses_a_job_that_would_drop_it_while_it_catches_up() -> None:

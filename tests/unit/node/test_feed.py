@@ -12,8 +12,8 @@ from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import TensorMessage, UpdateMessage, stage_topic
 from sentinel_market.utils.errors import MalformedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB
-from tests.support.scripted_job import FIRST, ROUNDS, StartJob
+from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.scripted_job import FIRST, ROUNDS, StartJob
 from tests.unit.worker.holder import append_record
 
 

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.engine.models import store
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.maintenance import remove_old_files
 from sentinel_market.node.outbox import Outbox
@@ -21,11 +22,10 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.train.models import store
 from sentinel_market.utils.errors import DiskError, ProcessFailedError, RecoverableError
 from sentinel_market.utils.logs import start_logging
-from tests.support.in_memory import GRACE_SECONDS, JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import FIRST, StartJob
+from testbed.in_memory import GRACE_SECONDS, JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import FIRST, StartJob
 from tests.unit.worker.holder import make_availability
 from tests.unit.worker.support import accepted_job, verifier_status, worker_status
 from tests.unit.worker.test_service import make_worker, offer, read_reason

@@ -13,8 +13,8 @@ from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, StartJob
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, StartJob
 
 pytestmark = pytest.mark.slow
 

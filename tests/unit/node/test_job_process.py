@@ -14,24 +14,24 @@ import psutil
 import pytest
 import torch
 
-from lab.harness.pipeline import padding_mask
-from lab.harness.shapes import llama_spec
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import StepCallback, compute_update
+from sentinel_market.estimates.memory import RESIDENT, MemoryPlan, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.node import job_process, rank
 from sentinel_market.node.job_process import JobProcess, native_class, require_working_devices
 from sentinel_market.protocol.job import JobSpec, PortableSection
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import StepCallback, compute_update
-from sentinel_market.train.estimates.memory import RESIDENT, MemoryPlan, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, RecoverableError, StoppedError
 from sentinel_market.utils.isolation import ChildProcess, call_all, run_isolated
 from sentinel_market.verification.claims import digest_update
+from testbed.models import chats, cpu_class, make_job_spec
+from testbed.pipeline import padding_mask
+from testbed.shapes import llama_spec
 from tests.support import hostile_code
-from tests.support.models import chats, cpu_class, make_job_spec
 from tests.support.streaming import record_loads, stream_as_verifier
 
 pytestmark = pytest.mark.slow

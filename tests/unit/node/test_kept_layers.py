@@ -11,18 +11,18 @@ import pytest
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.layers.layer_runner import LayerRunner
+from sentinel_market.engine.models.architecture import get_layers, with_architecture
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.node import rank
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.layer_runner import LayerRunner
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.models.architecture import get_layers, with_architecture
-from tests.support.models import load_test_model, write_model
-from tests.support.simulated_cuda import Gpu, on_gpu, use_gpu
-from tests.unit.train.compute.support import same_bits
-from tests.unit.train.engine.test_gpu_memory import MODELS, make_spec
+from testbed.models import load_test_model, write_model
+from testbed.simulated_cuda import Gpu, on_gpu, use_gpu
+from tests.unit.engine.compute.support import same_bits
+from tests.unit.estimates.test_gpu_memory import MODELS, make_spec
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +77,7 @@ def test_a_card_keeps_what_fits_until_another_program_takes_the_memory(role: ran
 
     with (
         mock.patch.multiple(rank, _device="cuda", _stages={}, _runner=LayerRunner(), _ran_out_of_memory=False),
-        mock.patch("sentinel_market.train.engine.placement.free_memory", lambda: 10**12),
+        mock.patch("sentinel_market.estimates.placement.free_memory", lambda: 10**12),
     ):
         plan = rank.admit_job(spec, None, role, 1)
         assert 0 < plan.kept_layers < 6

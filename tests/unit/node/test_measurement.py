@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lab.harness.machines import MACHINES
 from sentinel_market.node import measurement
-from tests.support.models import cpu_class
-from tests.support.scripted_job import StartJob
+from testbed.machines import MACHINES
+from testbed.models import cpu_class
+from testbed.scripted_job import StartJob
 
 
 @pytest.mark.parametrize(("limit", "listed"), [(100, 100), (700, 700), (2000, 900)])

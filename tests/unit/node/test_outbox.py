@@ -13,8 +13,8 @@ from sentinel_market.node.outbox import Outbox, read_blob
 from sentinel_market.protocol.messages import sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
-from tests.support.in_memory import MemoryCoordinator, Storage
-from tests.unit.coordinator.support import make_spec, make_update
+from testbed.in_memory import MemoryCoordinator, Storage
+from testbed.small_job import make_spec, make_update
 
 
 class HeldCoordinator:

@@ -9,17 +9,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.estimates.memory import PROGRAM_BYTES
 from sentinel_market.node import rank
 from sentinel_market.node.estimates.machines import memory_plans
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.listing import ANY_SUBMITTER
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.estimates.memory import PROGRAM_BYTES
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
-from tests.support.in_memory import JOB
-from tests.support.models import make_job_spec
-from tests.support.scripted_job import SMALL_LIE, StartJob
+from testbed.in_memory import JOB
+from testbed.models import make_job_spec
+from testbed.scripted_job import SMALL_LIE, StartJob
 from tests.unit.verifier.test_judging import Bench
 from tests.unit.worker.test_service import CPU, make_worker, offer, read_reason
 from verifier.court.judging import Judge
@@ -74,7 +74,7 @@ def test_a_workers_process_does_not_start_without_the_memory(
 ) -> None:
     spec = make_job_spec(lora, replicas=2, local_steps=2)
     needed = min(plan.host_bytes for plan in memory_plans(spec, CPU, "worker")) - PROGRAM_BYTES
-    monkeypatch.setattr("sentinel_market.train.engine.placement.free_memory", lambda: needed - 5 * GB)
+    monkeypatch.setattr("sentinel_market.estimates.placement.free_memory", lambda: needed - 5 * GB)
     with pytest.raises(JobUnavailableError, match=r"memory, and this machine lacks 5\.0 GB"):
         rank.admit_job(spec, None, "worker", 1)
 

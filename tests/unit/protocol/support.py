@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Slot, Terms, Work
-from sentinel_market.train.config.spec import (
+from sentinel_market.engine.config.spec import (
     ComputeClass,
     DataSection,
     ModelSection,
     ParallelismSection,
     TrainingSection,
 )
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Slot, Terms, Work
 
 JOB = "1" * 64
 PARENT = "2" * 64

@@ -14,12 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.node.session import require_job_file
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Envelope, EvidenceIndex, Reason, VoteMessage, open_envelope, sign_message
 from sentinel_market.protocol.signing import SigningKey, collect_signatures
-from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec

@@ -7,23 +7,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from lab.harness.machines import MACHINES, TEST_MARKET
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection, StartSection
+from sentinel_market.engine.models.architecture import get_meta_model
+from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.protocol.listing import ANY_SUBMITTER, ListedRole, Listing
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ComputeClass, ModelSection, StartSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.models.architecture import get_meta_model
-from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.local import LocalPlan, plan_locally
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
-from tests.support.localnet import UNIT
-from tests.support.models import CONFIGS
+from testbed.localnet import UNIT
+from testbed.machines import MACHINES, TEST_MARKET
+from testbed.models import CONFIGS
 
 
 def chat_rows(count: int) -> list[dict[str, Any]]:

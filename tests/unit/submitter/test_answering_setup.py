@@ -15,7 +15,7 @@ from sentinel_market.submitter.quoting import trial
 from sentinel_market.submitter.quoting.quote import quote_continuation
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.utils.errors import ConfigError, RewardError
-from tests.support.agents import Guess, write_agent
+from testbed.agents import Guess, write_agent
 from tests.unit.submitter.support import NETWORK, continue_from, interrupt, summary_text, write_rows
 from tests.unit.submitter.test_grpo_quote import LENGTHS, ROWS, base, quote, write_reward
 

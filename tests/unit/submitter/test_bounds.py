@@ -11,7 +11,7 @@ from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.coordinator.support import make_spec
+from testbed.small_job import make_spec
 from tests.unit.submitter.support import quote
 
 

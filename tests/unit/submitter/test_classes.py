@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.tune import plan_continuation
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
-from tests.support.models import cpu_class
+from testbed.models import cpu_class
 from tests.unit.submitter.support import (
     CLASSES,
     PORTABLE,

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from sentinel_market.engine.config.fields import read_config
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.train.config.fields import read_config
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.tiny_model import tiny_model

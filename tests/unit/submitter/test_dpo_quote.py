@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.errors import UserError
-from tests.support.models import write_model
+from testbed.models import write_model
 from tests.unit.submitter.support import NETWORK, chat_rows, continue_from, write_rows
 
 pytestmark = pytest.mark.slow

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file, save_file
 
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import ALL_CONFIGS, write_model
+from testbed.models import ALL_CONFIGS, write_model
 from tests.unit.submitter.support import PORTABLE, chat_rows, network, plan, quote
 
 pytestmark = pytest.mark.slow

@@ -10,16 +10,16 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
-from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import UserError
-from tests.support.models import write_model
+from testbed.models import write_model
 from tests.unit.submitter.support import NETWORK, continue_from, sparse_model, summary_text, write_rows
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from lab.bench.large_swarms import (
     make_smallest_request,
     resident_seconds,
 )
-from lab.harness.estimates import estimate_job
+from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.deterrence import list_able_judges, relies_on_slash, require_deterrence
 from sentinel_market.node.policy import JobPolicy
@@ -30,8 +30,8 @@ from sentinel_market.submitter.quoting.listings import find_worker_misfit
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job
 from tests.unit.worker.support import accepted_job
 from verifier.jobs.acceptance import require_fair_terms
 from worker.job_selection import require_worthwhile

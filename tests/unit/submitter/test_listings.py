@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from lab.bench.price_table import make_job_request, make_mixed_request
-from lab.harness.machines import TEST_MARKET
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.listing import Listing
@@ -20,7 +19,8 @@ from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils import amounts
 from sentinel_market.utils.errors import ConfigError
-from tests.support.localnet import UNIT
+from testbed.localnet import UNIT
+from testbed.machines import TEST_MARKET
 from tests.unit.submitter.support import OFFLINE, chat_rows, listing, online_market, summary_text
 
 CENT = UNIT // 100

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from sentinel_market.coordinator.services.retention import _find_due_steps, _Pruning
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.swarm import SwarmWorkload
@@ -19,9 +20,8 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ConfigError, SpecError
-from tests.support.models import make_job_spec
+from testbed.models import make_job_spec
 from tests.unit.submitter.support import network, quote
 from tests.unit.submitter.test_swarm_quote import request_at_home
 

@@ -11,13 +11,13 @@ import pytest
 
 from lab.bench.swarm_price import LONGEST_DEADLINE, simulate_seconds
 from lab.bench.swarm_price import make_mixed_request as make_default_request
+from sentinel_market.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.deterrence import require_deterrence
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.summary import describe_job
-from sentinel_market.train.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import CLASSES, PORTABLE, listing, online_market, quote
 

@@ -10,7 +10,8 @@ import pytest
 
 from lab.bench.price_table import CONFIGS, make_job_request
 from lab.bench.rl_price import agent_request
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.config.spec import TrainingSection
+from sentinel_market.estimates.memory import stage_device_bytes
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.submitter import Quote
 from sentinel_market.submitter.options import Options
@@ -18,11 +19,10 @@ from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.submitter.quoting.solo import add_rounds
-from sentinel_market.train.config.spec import TrainingSection
-from sentinel_market.train.estimates.memory import stage_device_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
+from testbed.machines import MACHINES
 from tests.unit.submitter.support import VERIFIERS, network, quote, sparse_model, summary_text
 
 pytestmark = pytest.mark.slow

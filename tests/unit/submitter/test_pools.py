@@ -29,8 +29,8 @@ from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import prepare_base, write_tokenizer
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.errors import ConfigError
+from testbed.localnet import UNIT
 from tests.support.hostile_tokenizers import holds_secret, run_code, steal_file
-from tests.support.localnet import UNIT
 from tests.unit.submitter.support import (
     NETWORK,
     ROWS,

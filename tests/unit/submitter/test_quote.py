@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.config.fields import GRPO, get_options
+from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
+from sentinel_market.estimates.memory import stage_bytes
 from sentinel_market.node.estimates.workload import downlink
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
-from sentinel_market.train.config.fields import GRPO, get_options
-from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
-from sentinel_market.train.estimates.memory import stage_bytes
-from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
 from tests.unit.submitter.support import (

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lab.bench.price_table import make_mixed_request
-from lab.harness.machines import MACHINES
+from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs import rates
@@ -17,8 +17,8 @@ from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.quote import _check_periods
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.utils.errors import ConfigError
+from testbed.machines import MACHINES
 from tests.unit.submitter.support import listing
 
 pytestmark = pytest.mark.slow

@@ -18,6 +18,7 @@ from lab.bench.swarm_price import (
     simulate_seconds,
 )
 from sentinel_market.coordinator.settings import CoordinatorSettings
+from sentinel_market.engine.config.spec import ParallelismSection
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.deterrence import count_deterring_audits, require_deterrence
 from sentinel_market.node.policy import JobPolicy
@@ -28,7 +29,6 @@ from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.train.config.spec import ParallelismSection
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.errors import ConfigError, SpecError
 from tests.unit.submitter.support import continue_from, network, quote, summary_text

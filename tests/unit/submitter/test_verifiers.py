@@ -17,7 +17,7 @@ from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
-from tests.support.localnet import UNIT
+from testbed.localnet import UNIT
 from tests.unit.submitter.support import OFFLINE, SUBMITTER, chat_rows, listing, online_market, sparse_model
 from verifier.jobs.acceptance import require_fair_terms
 

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from lab.bench.rl_price import agent_request
-from lab.harness.estimates import estimate_job
-from lab.harness.machines import MACHINES, market_of
-from lab.harness.shapes import grpo_request, grpo_spec
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.estimates.memory import stage_device_bytes
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.estimates.memory import stage_device_bytes
 from sentinel_market.train.planning.fitting import choose_wave_size, with_sampling
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job
+from testbed.machines import MACHINES, market_of
+from testbed.shapes import grpo_request, grpo_spec
 
 CARD = MACHINES["24gb"]
 WITHOUT_GRAPHS = CARD.model_copy(update={"graphs_failed": True})

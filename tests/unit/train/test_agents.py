@@ -13,21 +13,21 @@ import pytest
 import torch
 
 import sentinel_market
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.layers.sampling import sample_tokens
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.completions import PADDING, LiveEpisodes, pad_rows
 from sentinel_market.train import tune
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.completions import PADDING, LiveEpisodes, pad_rows
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.sampling import sample_tokens
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.utils.errors import ConfigError, RewardError
 from sentinel_market.utils.settings import load_settings
-from tests.support.agents import write_agent
+from testbed.agents import write_agent
+from testbed.models import write_model
+from testbed.tool_templates import tool_tokenizer, write_call
 from tests.support.command_line import CommandLine
-from tests.support.models import write_model
-from tests.support.tool_templates import tool_tokenizer, write_call
 from tests.unit.submitter.support import write_rows
 
 pytestmark = pytest.mark.slow

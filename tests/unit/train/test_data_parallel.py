@@ -15,11 +15,11 @@ import pytest
 import torch
 
 import sentinel_market
+from sentinel_market.engine.compute import device
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train import data_parallel, loop, tune
-from sentinel_market.train.compute import device
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.planning import local
 from sentinel_market.train.planning.local import LocalPlan
@@ -27,8 +27,8 @@ from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, RewardError, SpecError
 from sentinel_market.utils.isolation import ChildProcess
 from sentinel_market.utils.settings import load_settings
+from testbed.models import ALL_CONFIGS, make_job_spec, write_model
 from tests.support.command_line import CommandLine
-from tests.support.models import ALL_CONFIGS, make_job_spec, write_model
 from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, write_rows
 

@@ -15,31 +15,33 @@ import pytest
 import torch
 
 from lab.bench.optimizer import QWEN3_06B
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.compute import kernels
+from sentinel_market.engine.conformance.self_test import check_optimizer
+from sentinel_market.engine.layers import layer_runner
+from sentinel_market.engine.steps import checkpoint
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.values import arrays
+from sentinel_market.estimates.fitting import fit_workload
+from sentinel_market.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.train import device_trainer, loop, tune
-from sentinel_market.train.compute import kernels
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine import arrays, checkpoint, layer_runner
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.self_test import check_optimizer
-from sentinel_market.train.engine.step import evaluate
-from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.planning import local
-from sentinel_market.train.planning.fitting import fit_workload
 from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import DivergedError
 from sentinel_market.utils.settings import load_settings
-from tests.support.models import ALL_CONFIGS, write_model
-from tests.support.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
-from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from testbed.machines import MACHINES
+from testbed.models import ALL_CONFIGS, write_model
+from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
+from testbed.simulated_cuda.state import CONTEXT_BYTES
 from tests.support.variants import soak
+from tests.unit.estimates.test_gpu_memory import make_spec
 from tests.unit.submitter.support import chat_rows, sparse_model
-from tests.unit.train.engine.test_gpu_memory import make_spec
 
 pytestmark = pytest.mark.slow
 
@@ -243,7 +245,7 @@ def test_all_weights_stay_within_the_planned_memory(
         return Checkpoint(weights=untouched, first_moment=untouched, second_moment=untouched, step=0)
 
     with (
-        mock.patch("sentinel_market.train.engine.placement.free_memory", lambda: MACHINES["24gb"].host_bytes),
+        mock.patch("sentinel_market.estimates.placement.free_memory", lambda: MACHINES["24gb"].host_bytes),
         mock.patch.object(Checkpoint, "initial", make_state),
         expect_warnings(0),
         closing(loop.LocalRun(planned, tmp_path)) as run,

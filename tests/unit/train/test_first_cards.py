@@ -14,19 +14,19 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from lab.harness.shapes import QWEN3_SIZES
+from sentinel_market.engine.compute import fusion, graphs
+from sentinel_market.engine.compute.classes import identify_class
+from sentinel_market.engine.config.spec import ModelSection, Precision
+from sentinel_market.engine.conformance import self_test
+from sentinel_market.engine.conformance.vectors import StepCase, load_vectors, temporary_store
+from sentinel_market.estimates.speed import measure_speeds
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute import fusion, graphs
-from sentinel_market.train.compute.classes import identify_class
-from sentinel_market.train.config.spec import ModelSection, Precision
-from sentinel_market.train.engine import self_test
-from sentinel_market.train.engine.vectors import StepCase, load_vectors, temporary_store
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.output.record import read_record
-from sentinel_market.train.planning.speed import measure_speeds
 from sentinel_market.utils.errors import SentinelError
-from tests.support.models import make_job_spec
-from tests.support.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels
+from testbed.models import make_job_spec
+from testbed.shapes import QWEN3_SIZES
+from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels
 from tests.support.variants import soak
 from tests.unit.submitter.support import sparse_model, write_rows
 from tests.unit.train.test_true_size import QWEN3_8B, Outcome, run_command

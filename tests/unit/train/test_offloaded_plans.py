@@ -8,11 +8,11 @@ import pytest
 
 from lab.bench.offloading import CARD_BYTES, make_spec, quoted_seconds, trace_step, trace_whole_step
 from lab.bench.swarm_price import make_swarm_request
-from lab.harness.machines import MACHINES
+from sentinel_market.estimates import memory
 from sentinel_market.node.estimates.machines import job_workload, memory_plans
-from sentinel_market.train.estimates import memory
 from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import list_local_plans
+from testbed.machines import MACHINES
 from tests.support.variants import soak
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.train.config.metrics import ValidationPoint
+from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 

@@ -16,12 +16,12 @@ import pytest
 import torch
 
 from lab.bench.price_table import CONFIGS
-from lab.harness.machines import MACHINES
-from sentinel_market.train.compute.device import free_device_memory
-from sentinel_market.train.config.hardware import Hardware
+from sentinel_market.engine.compute.device import free_device_memory
+from sentinel_market.estimates.hardware import Hardware
+from testbed.machines import MACHINES
+from testbed.simulated_cuda import Gpu, call_on_gpu
+from testbed.simulated_cuda.state import CONTEXT_BYTES
 from tests.support.command_line import CommandLine
-from tests.support.simulated_cuda import Gpu, call_on_gpu
-from tests.support.simulated_cuda.state import CONTEXT_BYTES
 from tests.unit.submitter.support import sparse_model, write_rows
 
 _COMMON: Final = {"head_dim": 128, "max_position_embeddings": 40_960, "dtype": "bfloat16"}
@@ -58,7 +58,7 @@ def _as_rtx_4090() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("sentinel_market.train.planning.local.measure_hardware", measure_hardware)
         patch.setattr("sentinel_market.train.planning.local.measure_disk_speed", lambda: MACHINES["24gb"].disk_speed)
-        patch.setattr("sentinel_market.train.engine.placement.free_memory", lambda: MACHINES["24gb"].host_bytes)
+        patch.setattr("sentinel_market.estimates.placement.free_memory", lambda: MACHINES["24gb"].host_bytes)
         yield
 
 

@@ -22,18 +22,19 @@ import torch
 
 import sentinel_market
 from sentinel_market.cli.options import format_flags
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.engine.layers import layer_runner
+from sentinel_market.engine.stages.streaming import StreamedStage
+from sentinel_market.engine.steps.step import ValidationMetrics
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.estimates import placement
 from sentinel_market.submitter.options import Options
 from sentinel_market.train import device_trainer, loop, tune
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine import layer_runner, placement
-from sentinel_market.train.engine.step import ValidationMetrics
-from sentinel_market.train.engine.streaming import StreamedStage
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.evaluation.trackers import CurveReporter
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning import hyperparameters
@@ -41,8 +42,8 @@ from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.errors import ConfigError, DivergedError, SpecError
 from sentinel_market.utils.settings import load_settings
+from testbed.models import ALL_CONFIGS, write_model
 from tests.support.command_line import CommandLine
-from tests.support.models import ALL_CONFIGS, write_model
 from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, write_rows
 

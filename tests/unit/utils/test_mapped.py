@@ -15,9 +15,9 @@ import pytest
 import safetensors.torch
 import torch
 
+from sentinel_market.engine.compute.mapped import join_tensors, to_buffer
+from sentinel_market.engine.values.tensors import digest_tensors, load_tensors, save_tensors
 from sentinel_market.network.transport.http import HttpClient
-from sentinel_market.train.compute.mapped import join_tensors, to_buffer
-from sentinel_market.train.engine.tensors import digest_tensors, load_tensors, save_tensors
 from sentinel_market.utils import isolation
 from sentinel_market.utils.errors import DiskError, MalformedError
 from sentinel_market.utils.files import cache_folder

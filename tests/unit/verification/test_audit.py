@@ -11,16 +11,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from lab.harness.pipeline import Lie
-from sentinel_market.train.config.boundaries import ActivationBits
-from sentinel_market.train.config.spec import GradientBits, ModelSection
-from sentinel_market.train.engine.gradient import present_tensors
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.config.boundaries import ActivationBits
+from sentinel_market.engine.config.spec import GradientBits, ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.rules import find_broken_rule
-from tests.support.models import load_test_model
+from testbed.models import load_test_model
+from testbed.pipeline import Lie
 from tests.unit.support import HonestReplica
 
 PRECISIONS = pytest.mark.parametrize("precision", ["fp32", "bf16"])

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.job import RoundsSection, VerificationSection
 from sentinel_market.protocol.market import GAP, Work
 from sentinel_market.protocol.rounds import audit_rate, audited_share
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.draw import HashChain, is_drawn, list_draws
-from tests.support.models import make_job_spec
+from testbed.models import make_job_spec
 from tests.unit.protocol.support import JOB, first_leases, make_record
 
 MODEL = ModelSection(name="any")

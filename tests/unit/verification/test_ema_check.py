@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
-from lab.harness.pipeline import Lie
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.verification.ema_check import MAX_FENCE, WARMUP_VALUES, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
+from testbed.pipeline import Lie
 from tests.unit.support import HonestReplica
 
 Baselines = dict[TensorStream, Baseline]

@@ -9,11 +9,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.engine.values.completions import Completions
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, encode_ema_value
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.ema_check import WARMUP_VALUES, EmaFlag, EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_log import EmaLog, MetricValue, build_history, log_step, summarize_round
 from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream

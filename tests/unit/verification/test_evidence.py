@@ -10,11 +10,11 @@ import pytest
 import safetensors.torch
 import torch
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.tensors import save_tensors
 from sentinel_market.protocol.messages import ClaimDigests
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.tensors import save_tensors
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_claim

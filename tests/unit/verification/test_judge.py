@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.pipeline import Lie
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification import evidence_folder
 from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from tests.support.models import make_job_spec
+from testbed.models import make_job_spec
+from testbed.pipeline import Lie
 from tests.unit.support import HonestReplica
 
 JOB, OTHER_DIGEST = "1" * 64, "2" * 64

@@ -12,10 +12,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.merge import Contribution
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.merge import Contribution
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.verification.own_rows import find_flags, measure_cosines
 
 CONFIG = TrainingConfig(steps=4096, learning_rate=1e-3, batch_size=4, microbatch_size=2, local_steps=256)

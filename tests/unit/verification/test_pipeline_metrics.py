@@ -12,20 +12,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from lab.harness.corpus import small_llama
-from lab.harness.pipeline import Lie, compute_claims
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import make_batch
-from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.train.engine.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.train.engine.step import Update
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import make_batch
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
 from sentinel_market.verification.checksum import GAIN_OFFSETS
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs, compute_target_cosine
 from sentinel_market.verification.token_table import MAX_IDS, TokenTable
-from tests.support.models import ALL_CONFIGS, chats, load_test_model, write_model
+from testbed.corpus import small_llama
+from testbed.models import ALL_CONFIGS, chats, load_test_model, write_model
+from testbed.pipeline import Lie, compute_claims
 from tests.unit.support import HonestReplica
 
 

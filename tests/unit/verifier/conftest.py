@@ -10,13 +10,13 @@ import pytest
 
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from tests.support.scripted_job import LocalStage
+from testbed.scripted_job import LocalStage
 
 
 @pytest.fixture(autouse=True)
 def _brief_loss_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check 8 rows instead of 64, which would cost more than a scripted round's own steps."""
-    monkeypatch.setattr("sentinel_market.train.engine.loss_check.loss_check_rows", lambda _: 8)
+    monkeypatch.setattr("sentinel_market.engine.steps.loss_check.loss_check_rows", lambda _: 8)
 
 
 @pytest.fixture

@@ -15,8 +15,9 @@ import pytest
 
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.episodes import EPISODE_ATTACKS
-from lab.harness.honest import train_on_records
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.node.exchange import Payload
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
@@ -29,17 +30,16 @@ from sentinel_market.protocol.messages import (
     digest_answer,
 )
 from sentinel_market.protocol.waits import awaits_submitter
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.inputs import training_config, validation_batch
-from sentinel_market.train.engine.step import evaluate
 from sentinel_market.train.rewards.environments import load_environment
+from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
-from tests.support.agents import SEQ_LEN, Guess, guess_corpus, guess_settings, load_agent
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
-from tests.support.models import ANSWERING_KEY
-from tests.support.scripted_job import (
+from testbed.agents import SEQ_LEN, Guess, guess_corpus, guess_settings, load_agent
+from testbed.honest import train_on_records
+from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
+from testbed.models import ANSWERING_KEY
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
+from testbed.scripted_job import (
     FIRST,
     ROUNDS,
     SMALL_LIE,

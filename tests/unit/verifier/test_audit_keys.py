@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.values.codecs.gradients import digest_block_sums
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.train.engine.codecs.gradients import digest_block_sums
-from tests.support.scripted_job import FIRST, ROUNDS, StartJob, scale
+from testbed.scripted_job import FIRST, ROUNDS, StartJob, scale
 
 SECOND = LeaseId(1, 1)
 NUDGE = ("gradient", scale(1.01))
@@ -99,7 +99,7 @@ def test_peers_confirm_a_wrong_key_that_one_verifier_draws(
 def test_nobody_is_blamed_if_the_secret_varies_at_the_verifier(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.train.engine.step.digest_block_sums", lambda _: secrets.token_bytes(32))
+    monkeypatch.setattr("sentinel_market.engine.steps.step.digest_block_sums", lambda _: secrets.token_bytes(32))
     job = start_job()
     job.train()
     job.wait_for_record()
@@ -132,7 +132,7 @@ def test_no_message_blob_evidence_or_log_holds_a_secret(
         seen.append(digest_block_sums(gradient))
         return seen[-1]
 
-    monkeypatch.setattr("sentinel_market.train.engine.step.digest_block_sums", record_secret)
+    monkeypatch.setattr("sentinel_market.engine.steps.step.digest_block_sums", record_secret)
     caplog.set_level("DEBUG")
     job = start_job(audit="all")
     job.train()

@@ -11,18 +11,18 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessage, VoteMessage
-from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.ema_check import EmaFlag
 from sentinel_market.verification.ema_metrics import TensorStream
-from tests.support.in_memory import JOB
-from tests.support.models import cpu_class
-from tests.support.scripted_job import (
+from testbed.in_memory import JOB
+from testbed.models import cpu_class
+from testbed.scripted_job import (
     FIRST,
     ROUNDS,
     SMALL_LIE,

@@ -10,20 +10,20 @@ from typing import Any
 
 import pytest
 
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.cli.case import format_cases
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.protocol.market import pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.vocabulary import read_completion
-from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.rewards.decoding import read_completion
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.cases import Case, collect_cases, derive_replay_key
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence
-from tests.support.models import pairs
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
+from testbed.models import pairs
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
 from tests.unit.verifier.test_judging import (
     SEND_SECONDS,
     TURN_SECONDS,
@@ -108,7 +108,7 @@ def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.M
     )
     job.train()
     if not has_gradient:  # Equal rewards give zero advantages.
-        monkeypatch.setattr("sentinel_market.train.engine.episodes.read_completion", read_as_eight)
+        monkeypatch.setattr("sentinel_market.engine.steps.episodes.read_completion", read_as_eight)
     job.train(lies={0: ("probabilities", scale(0.99))})
 
     assert read_false_step(job).update.gradient.is_zero() != has_gradient

@@ -12,8 +12,8 @@ from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, digest_checkpoint
+from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, digest_checkpoint
 from tests.unit.verifier.test_timed_rounds import run_round
 
 SHORT_ROUNDS = replace(ROUNDS, steps=2)

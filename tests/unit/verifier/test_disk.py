@@ -17,7 +17,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.utils import mapped
 from sentinel_market.utils.errors import DiskError
 from sentinel_market.utils.files import cache_folder, disk_errors
-from tests.support.scripted_job import FIRST, ScriptedJob, StartJob, scale
+from testbed.scripted_job import FIRST, ScriptedJob, StartJob, scale
 from verifier.jobs.loop import JobVerifier
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("on_disk", "toy_model")]

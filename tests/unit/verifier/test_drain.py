@@ -15,19 +15,19 @@ import pytest
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.estimates.deterrence import count_deterring_audits
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.engine.tensors import NonFiniteError
-from tests.support.in_memory import JOB
-from tests.support.models import load_test_model, write_model
-from tests.support.scripted_job import PRICE, ROUNDS, ScriptedJob
+from testbed.in_memory import JOB
+from testbed.models import load_test_model, write_model
+from testbed.scripted_job import PRICE, ROUNDS, ScriptedJob
 
 STEPS, LOCAL_STEPS, NUM_AUDITS = 2048, 32, 8
 BRIEF = replace(ROUNDS, seconds=1)

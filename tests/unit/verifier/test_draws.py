@@ -15,6 +15,7 @@ from unittest.mock import DEFAULT, Mock
 
 import pytest
 
+from sentinel_market.engine.steps.merge import merge_round
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.session import find_draws_file
@@ -30,14 +31,13 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
     sign_message,
 )
-from sentinel_market.train.engine.merge import merge_round
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.draw import HashChain, list_draws
 from sentinel_market.verification.judge import judge_evidence
 from sentinel_market.verification.proofs import open_proof
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, ROUNDS, LocalStage, ScriptedJob, StartJob, overflow, scale
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, ROUNDS, LocalStage, ScriptedJob, StartJob, overflow, scale
 from tests.unit.worker.holder import make_availability
 from verifier.audits import draws
 from verifier.audits.replays import read_stored_step

@@ -9,16 +9,16 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.messages import ValidationLossMessage, VoteMessage, to_micronats
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.inputs import training_config, validation_batch
-from sentinel_market.train.engine.step import ValidationMetrics, evaluate
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB
-from tests.support.models import chats
-from tests.support.scripted_job import ROUNDS, ScriptedJob, StartJob
+from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.models import chats
+from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.own_rows import measure_cosines
 from sentinel_market.verification.proofs import open_proof
-from tests.support.scripted_job import FIRST, ScriptedJob, StartJob, scale
+from testbed.scripted_job import FIRST, ScriptedJob, StartJob, scale
 from tests.unit.verifier.test_draws import (
     LOCAL,
     NUDGE,

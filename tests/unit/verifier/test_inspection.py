@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.machines import MACHINES
-from lab.harness.pipeline import batch_rows
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import make_job_spec, with_corpus
-from tests.support.scripted_job import StartJob
-from tests.unit.coordinator.support import make_listing
+from testbed.machines import MACHINES
+from testbed.models import make_job_spec, with_corpus
+from testbed.pipeline import batch_rows
+from testbed.scripted_job import StartJob
+from testbed.small_job import make_listing
 from verifier.jobs.acceptance import Inspection, _inspect, _read_court
 
 NUM_ROWS, SHORT, LONG = 1024, 2, 16

@@ -25,9 +25,9 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.judge import Ruling
-from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
-from tests.support.models import cpu_class
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
+from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
+from testbed.models import cpu_class
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
 from tests.unit.worker.support import worker_address
 from verifier.court.judging import MAX_REPLAYS, TURN_PERIODS, Judge, count_turns
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from lab.harness.honest import train_on_records
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.step import compute_update
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.claims import digest_update
-from tests.support.scripted_job import FIRST, ROUNDS, StartJob
+from testbed.honest import train_on_records
+from testbed.scripted_job import FIRST, ROUNDS, StartJob
 
 BRIEF = replace(ROUNDS, seconds=5)
 

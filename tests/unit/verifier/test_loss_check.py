@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.harness.honest import train_on_records
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
-from tests.support.scripted_job import FIRST, StartJob, scale
+from testbed.honest import train_on_records
+from testbed.scripted_job import FIRST, StartJob, scale
 
 LIAR = LeaseId(2, 1)
 
@@ -19,7 +19,7 @@ LIAR = LeaseId(2, 1)
 @pytest.fixture
 def strict_fence(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep only the updates with which the loss falls, because that of the tiny model hardly moves."""
-    monkeypatch.setattr("sentinel_market.train.engine.merge.LOSS_FENCE", -100.0)
+    monkeypatch.setattr("sentinel_market.engine.steps.merge.LOSS_FENCE", -100.0)
 
 
 @pytest.mark.slow

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from lab.harness.honest import train_on_records
-from lab.harness.machines import MACHINES
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import Cause
@@ -23,13 +23,13 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     StepEvidence,
 )
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.errors import ConfigError, SpecError
 from sentinel_market.verification.draw import list_draws
-from tests.support.in_memory import JOB
-from tests.support.models import cpu_class
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
+from testbed.honest import train_on_records
+from testbed.in_memory import JOB
+from testbed.machines import MACHINES
+from testbed.models import cpu_class
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from tests.unit.verifier.test_judging import Bench, outcomes, post_report
 from tests.unit.worker.test_service import make_worker
 from verifier.court.judging import Judge

@@ -13,9 +13,9 @@ import pytest
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import AllClearMessage, DivergedMessage, Reason, StepMessage, VoteMessage
-from tests.support.in_memory import CONTACT_SECONDS, JOB
+from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, digest_checkpoint, scale
 from tests.support.lying_verifier import LyingVerifier
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, digest_checkpoint, scale
 from tests.unit.verifier.test_judging import Bench
 
 pytestmark = pytest.mark.usefixtures("toy_model")

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.protocol.messages import AuditMessage
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
+from testbed.in_memory import JOB
+from testbed.prompts import DIGITS_SAMPLING, digits_corpus
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
 from tests.unit.verifier.test_audits import choose_round_audit
 
 ALL_DRAWN: dict[str, Any] = {"replicas": 2, "local_steps": 2, "num_audits": 25}

@@ -12,18 +12,18 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.corpus.shards import make_shard_reader
+from sentinel_market.engine.steps.inputs import list_shards
+from sentinel_market.engine.values.batches import shuffled_rows
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.submitter import transfers
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.corpus import Corpus, Sequences
-from sentinel_market.train.data.shards import make_shard_reader
-from sentinel_market.train.engine.batches import shuffled_rows
-from sentinel_market.train.engine.inputs import list_shards
 from sentinel_market.utils.blobs import digest_blob
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import ROUNDS, ScriptedJob, StartJob, Verifier
+from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob, Verifier
 from tests.unit.worker.holder import Holder, make_availability
 from tests.unit.worker.test_service import make_worker
 from verifier.jobs.table import JobTable
@@ -39,7 +39,7 @@ PostShards = Callable[..., tuple[ScriptedJob, list[str]]]
 @pytest.fixture
 def post_shards(post_job: StartJob, lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> PostShards:
     """Return a function that posts a job with a shard for each batch. It returns the shards in the job's order."""
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 2 * lora.seq_len)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 2 * lora.seq_len)
     monkeypatch.setattr(shards, "SHARD_WAIT_SECONDS", WAIT_SECONDS)
 
     def post(*, malformed: int | None = None, **options: Any) -> tuple[ScriptedJob, list[str]]:

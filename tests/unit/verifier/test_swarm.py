@@ -10,7 +10,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.harness.rounds import train_round
+from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
@@ -22,17 +27,12 @@ from sentinel_market.protocol.messages import (
     ValidationLossMessage,
     VoteMessage,
 )
-from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.train.config.spec import StartSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.step import Update
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.ema_check import EmaFlag, EmaResult
 from sentinel_market.verification.ema_metrics import TensorStream
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
+from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
+from testbed.rounds import train_round
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.steps.checker import StepChecker
 from verifier.steps.cuts import make_cut
 

@@ -9,8 +9,8 @@ import pytest
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
+from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
 from verifier.steps.cuts import is_cut_due
 
 pytestmark = pytest.mark.usefixtures("toy_model")

@@ -14,8 +14,8 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import Reason, UpdateMessage, VoteMessage
 from sentinel_market.protocol.status import Awaited
-from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
+from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
 from tests.unit.worker.support import accepted_job, worker_status
 from verifier.rounds.drops import find_droppable
 from verifier.rounds.timeouts import Deadline, WorkerClocks, find_deadline
@@ -446,7 +446,7 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
 def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_grace_period(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tests.support.in_memory.GRACE_SECONDS", 100)
+    monkeypatch.setattr("testbed.in_memory.GRACE_SECONDS", 100)
     job = start_job(stages=2)
     job.train(3)
     job.chain.close_job(JOB)

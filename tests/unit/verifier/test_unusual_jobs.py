@@ -13,13 +13,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.utils.errors import MalformedError
-from tests.support.models import load_test_model, pairs, write_model
-from tests.support.scripted_job import ROUNDS, ScriptedJob
+from testbed.models import load_test_model, pairs, write_model
+from testbed.scripted_job import ROUNDS, ScriptedJob
 
 NUM_PARTS, JOBS_PER_PART = 10, 30
 SHAPES: list[dict[str, Any]] = [

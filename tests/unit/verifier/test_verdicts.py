@@ -9,19 +9,19 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason, ValidationLossMessage, VoteMessage
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
-from tests.support.scripted_job import FIRST, ScriptedJob, StartJob, overflow
+from testbed.scripted_job import FIRST, ScriptedJob, StartJob, overflow
 
 SECOND = LeaseId(1, 1)
 LOCAL = {"replicas": 2, "local_steps": 2}

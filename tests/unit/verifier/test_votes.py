@@ -13,8 +13,8 @@ from sentinel_market.protocol.messages import Signed, UpdateMessage, VoteMessage
 from sentinel_market.protocol.rounds import build_record
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import TransactionRejectedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
+from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
 from verifier.rounds.votes import IdleJobVoter, RecordSender, find_quorum, find_turn
 from verifier.turns import SEND_DELAY_SECONDS
 

@@ -15,8 +15,8 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, ScriptedJob, SteppedSession
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, ScriptedJob, SteppedSession
 from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError

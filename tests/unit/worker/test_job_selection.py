@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import make_job_spec
-from tests.unit.coordinator.support import make_listing
+from testbed.models import make_job_spec
+from testbed.small_job import make_listing
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status
 from worker.job_selection import (

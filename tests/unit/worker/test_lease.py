@@ -10,8 +10,8 @@ import pytest
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError, StoppedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
+from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
 from worker.lease import JobIdleError
 from worker.pay_tracker import JobNotWorthwhileError

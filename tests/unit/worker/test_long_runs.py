@@ -19,8 +19,8 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import JobUnavailableError, TransactionRejectedError
-from tests.support.in_memory import CONTACT_SECONDS, JOB, ManualClock
-from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
+from testbed.in_memory import CONTACT_SECONDS, JOB, ManualClock
+from testbed.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
 from tests.unit.worker.test_pay import add_steps
 from tests.unit.worker.test_service import CPU, ReturningWorker, drop_as_laggard, make_worker, offer, read_reason

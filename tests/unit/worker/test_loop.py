@@ -11,15 +11,15 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.payloads import load_output
+from sentinel_market.engine.steps.step import compute_update, with_output_gradients
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessage
-from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.payloads import load_output
-from sentinel_market.train.engine.step import compute_update, with_output_gradients
 from sentinel_market.utils.errors import DiskError
 from sentinel_market.verification.claims import StepClaim, digest_claim
-from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import FIRST, ROUNDS, StartJob, digest_checkpoint, scale
+from testbed.in_memory import JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import FIRST, ROUNDS, StartJob, digest_checkpoint, scale
 from tests.unit.worker.holder import Holder
 from worker.run import RunEndedError
 from worker.solo import train_run

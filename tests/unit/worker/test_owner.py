@@ -12,8 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.harness.machines import MACHINES
-from lab.harness.shapes import llama_spec
 from sentinel_market.cli.membership.control import save_options
 from sentinel_market.cli.membership.roles import RoleOptions, measure_job_policy
 from sentinel_market.network.keys import Keystore
@@ -27,8 +25,10 @@ from sentinel_market.utils import throttle
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.settings import load_settings
+from testbed.machines import MACHINES
+from testbed.shapes import llama_spec
+from testbed.small_job import make_listing
 from tests.support.command_line import CommandLine
-from tests.unit.coordinator.support import make_listing
 
 
 def make_options(**changes: Any) -> RoleOptions:

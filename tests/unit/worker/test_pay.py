@@ -13,8 +13,8 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.utils.amounts import show_amount
-from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
-from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
+from testbed.in_memory import JOB, MIN_HOLD_SECONDS
+from testbed.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
 from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError, StepId, is_underpaid

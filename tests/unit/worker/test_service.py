@@ -9,8 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.harness.machines import MACHINES
-from lab.harness.prompts import DIGITS_SAMPLING
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
@@ -19,7 +18,6 @@ from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work
 from sentinel_market.protocol.messages import FindingMessage
-from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import (
     ChainUnavailableError,
     ConfigError,
@@ -28,9 +26,11 @@ from sentinel_market.utils.errors import (
     ProcessFailedError,
     TransactionRejectedError,
 )
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, ManualClock, MemoryChain
-from tests.support.models import cpu_class, make_job_spec
-from tests.support.scripted_job import (
+from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, ManualClock, MemoryChain
+from testbed.machines import MACHINES
+from testbed.models import cpu_class, make_job_spec
+from testbed.prompts import DIGITS_SAMPLING
+from testbed.scripted_job import (
     FIRST,
     PRICE,
     ROUNDS,

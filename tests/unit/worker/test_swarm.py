@@ -14,8 +14,8 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.errors import JobUnavailableError
 from sentinel_market.utils.mapped import write_or_link
-from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
 from worker.drops import LeaseHistory
 from worker.run import RunEndedError

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.history import Event
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import EmaHistory, FindingMessage
 from sentinel_market.protocol.rounds import number_step
-from sentinel_market.train.config.spec import PPM
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
 

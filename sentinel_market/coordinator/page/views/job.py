@@ -22,6 +22,8 @@ from sentinel_market.coordinator.page.views.rounds import (
     measure_throughput,
 )
 from sentinel_market.coordinator.services.audits import JobAudits
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
@@ -29,8 +31,6 @@ from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.waits import Wait
-from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import PPM
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.ledger import AuditTally
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.coordinator.page.views.job import JobSummary
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.transport.release import Release
@@ -20,7 +21,6 @@ from sentinel_market.protocol.history import AuditTotals, Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 
 _LISTINGS_PER_ROLE: Final = 25

@@ -23,8 +23,9 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from sentinel_market.train.data.errors import NoDataError, short_reason
+from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.library_errors import short_reason
 from sentinel_market.utils.text import decode_text
 
 Row = dict[str, Any]

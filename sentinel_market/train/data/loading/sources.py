@@ -17,7 +17,6 @@ from operator import length_hint
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeGuard
 
-from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.loading.files import (
     COMPRESSION_SUFFIX,
     ArrowRow,
@@ -29,6 +28,7 @@ from sentinel_market.train.data.loading.files import (
 )
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.library_errors import short_reason
 
 if TYPE_CHECKING:
     import datasets

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
 
-from sentinel_market.train.config.environment import Environment
+from sentinel_market.engine.config.environment import Environment
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,

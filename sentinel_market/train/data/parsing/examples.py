@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from itertools import compress
 from typing import Any, Final
 
-from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.loading.sources import Split, infer_split

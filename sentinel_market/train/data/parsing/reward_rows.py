@@ -10,11 +10,11 @@ from typing import Any
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list
 from sentinel_market.train.data.parsing.columns import Layout
 from sentinel_market.train.data.parsing.messages import Message
-from sentinel_market.train.rewards.inputs import RewardRow
 
 
 def chat_as_row(prompt: Sequence[Message], answer: Message | None) -> RewardRow:

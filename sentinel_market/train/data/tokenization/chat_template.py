@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from jinja2 import TemplateSyntaxError
 
-from sentinel_market.train.data.errors import DropRowError, RefuseDataError, short_reason
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.cells import common_prefix_length, leaves
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE, reads_variable, without_lines
+from sentinel_market.utils.library_errors import short_reason
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

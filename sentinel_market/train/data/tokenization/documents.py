@@ -15,8 +15,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.data.parsing.examples import ChatExample, Example
-from sentinel_market.train.rewards.inputs import RewardRow
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,17 +20,18 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from sentinel_market.engine.corpus.vocabulary import find_hidden_ids
 from sentinel_market.train.data.cache import TokenCache
-from sentinel_market.train.data.errors import DropRowError, RefuseDataError, catch_tokenizer_errors
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
-from sentinel_market.train.data.vocabulary import find_hidden_ids
 from sentinel_market.train.rewards.answers import PROMPT_END_TOKENS, Response, split_reasoning
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.library_errors import catch_tokenizer_errors
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from sentinel_market.train.config.environment import Environment
+from sentinel_market.engine.config.environment import Environment
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, is_empty
 from sentinel_market.train.data.parsing.columns import CHAT_COLUMNS, PROMPT_COLUMNS, ColumnMap, Layout

@@ -18,6 +18,7 @@ from typing import Final
 
 from blake3 import blake3
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
 from sentinel_market.train.data.loading.files import ArrowRow, BrokenLine, LineCounter, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
@@ -30,7 +31,6 @@ from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.pairs import encode_pair, pair_layout, side_readers
 from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 

@@ -10,13 +10,13 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.tokenization.chat_template import PLAIN_TEMPLATE, TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.template_header import reads_variable, with_argument, with_header
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.library_errors import short_reason
 from sentinel_market.utils.text import decode_text
 
 if TYPE_CHECKING:

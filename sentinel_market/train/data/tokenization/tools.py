@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, Final, get_args
 
-from sentinel_market.train.config.tool_format import TOOL_NAME, FormatName, ToolFormat
+from sentinel_market.engine.config.tool_format import TOOL_NAME, FormatName, ToolFormat
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message, ToolCall

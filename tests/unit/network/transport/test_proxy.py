@@ -7,11 +7,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.rpc import FallbackProvider
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.network.transport.proxy import find_proxy
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
+from testbed.ports import find_free_port
 
 
 @pytest.mark.parametrize(("address", "port"), [("proxy", 80), ("http://user:1@[2001:db8::1]", 80), ("proxy:81", 81)])

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.train.config.spec import shard_bytes
-from tests.unit.coordinator.support import make_spec
+from testbed.small_job import make_spec
 
 GAS = {name: int(gas) for name, gas in json.loads((Path(__file__).parents[3] / "vectors/gas.json").read_text()).items()}
 """It is measured with one slot and three verifiers."""

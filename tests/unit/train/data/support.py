@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.train.data.corpus import IGNORED, Sequences, token_ids
+from sentinel_market.engine.corpus.sequences import IGNORED, Sequences, token_ids
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.train.data.templates import get_tokenizer

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.parsing.examples import TextExample
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import load_tokenizer, read_chat_template
-from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.utils.errors import ConfigError
 from tests.support.hostile_tokenizers import SECRET, holds_secret, run_code, steal_file

@@ -16,17 +16,17 @@ import datasets
 import pyarrow
 import pytest
 
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards, write_shards
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.loading.files import read_rows
 from sentinel_market.train.data.prepare import PreparedData, prepare
-from sentinel_market.train.data.shards import make_shard_reader, open_local_shards, write_shards
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, DiskError
-from tests.support.models import make_job_spec
+from testbed.models import make_job_spec
 from tests.unit.train.data.support import jsonl, marked_texts, report_text, write
 
 TOKENIZER = byte_tokenizer()

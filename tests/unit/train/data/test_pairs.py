@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.train.data.corpus import Sequences, are_pairs
+from sentinel_market.engine.corpus.sequences import Sequences, are_pairs
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from tests.unit.train.data.support import assistant, get_refusal, marked_texts, prepare_rows, report_text, system, user
 from tests.unit.train.data.templates import get_tokenizer

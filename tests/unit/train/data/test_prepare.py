@@ -16,8 +16,8 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.utils.errors import ConfigError

@@ -12,13 +12,14 @@ from typing import Any
 import datasets
 import pytest
 
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
-from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.rewards.functions import call_function
-from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.train.data.support import assistant, jsonl, report_text, system, user, write
 from tests.unit.train.data.templates import get_tokenizer

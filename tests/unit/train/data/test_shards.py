@@ -12,21 +12,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, ParallelismSection, StartSection, TrainSpec, shard_bytes
+from sentinel_market.engine.config.spec import ModelSection, ParallelismSection, StartSection, TrainSpec, shard_bytes
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
+from sentinel_market.engine.corpus.shards import MissingShardError, ShardError, make_shard_reader, open_local_shards
+from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus, train_batch
+from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import IGNORED, Corpus
 from sentinel_market.train.data.loading.files import read_rows
 from sentinel_market.train.data.prepare import prepare
-from sentinel_market.train.data.shards import MissingShardError, ShardError, make_shard_reader, open_local_shards
-from sentinel_market.train.engine.inputs import list_remaining_shards, list_shards, read_corpus, train_batch
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
-from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.utils.files import cache_folder
-from tests.support.models import make_job_spec, with_corpus
+from testbed.models import make_job_spec, with_corpus
 from tests.unit.train.data.support import jsonl, marked_texts, write
 
 TOKENIZER = byte_tokenizer()
@@ -38,7 +38,7 @@ ROWS = [{"text": f"row {number:03d}"} for number in range(200)]
 def small_sizes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A block has 50 rows, and a shard 8 sequences."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 8 * SEQ_LEN)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 8 * SEQ_LEN)
     monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 50 * 64)
     monkeypatch.setattr("sentinel_market.train.data.loading.files.CHUNK_BYTES", 100)
 

@@ -12,7 +12,7 @@ import pandas
 import pyarrow
 import pytest
 
-from sentinel_market.train.data.corpus import Sequences
+from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.train.data.support import OTHER_ROW, assistant, jsonl, marked_texts, report_text, user, write

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
 from sentinel_market.train.data.prepare import PreparedData, prepare
-from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import cache_folder
 from tests.unit.train.data.support import assistant, jsonl, report_text, unpack_tokens, user, write
@@ -51,7 +51,7 @@ TOKENIZER = make_tokenizer()
 @pytest.fixture(autouse=True)
 def files(in_an_empty_folder: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 128)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 128)
     words = iter(WORDS)
 
     def say(length: int) -> str:

@@ -10,18 +10,19 @@ from typing import Any
 import pytest
 
 from lab.bench.tool_formats import MAIN_TEMPLATES
-from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.config.tool_format import ToolFormat
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.errors import DropRowError
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
-from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
+from sentinel_market.train.rewards.decoding import read_completion
 from sentinel_market.train.rewards.replies import render_replies
 from sentinel_market.utils.errors import ConfigError
-from tests.support.thinking import read_template
-from tests.support.tool_templates import TOOL_FORMAT, TOOL_TEMPLATE, tokenizer_for, tool_tokenizer
+from testbed.thinking import read_template
+from testbed.tool_templates import TOOL_FORMAT, TOOL_TEMPLATE, tokenizer_for, tool_tokenizer
 
 PARAMETERS = {"type": "object", "properties": {"text": {"type": "string"}, "count": {"type": "integer"}}}
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "Count.", "parameters": PARAMETERS}}]

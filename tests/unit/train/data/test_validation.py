@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.train.data.support import jsonl, write

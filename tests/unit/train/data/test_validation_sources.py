@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from sentinel_market.train.data.corpus import Corpus, Sequences, mix_sequences
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences, mix_sequences
 from sentinel_market.utils.errors import ConfigError
 
 

@@ -8,14 +8,14 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.architecture import max_seq_len
+from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.estimates.memory import PROGRAM_BYTES
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.estimates.memory import PROGRAM_BYTES
 from sentinel_market.train.evaluation import generation
 from sentinel_market.train.evaluation.generation import GenerationPlan, TextGenerator, plan_batches, plan_generation
-from sentinel_market.train.models.architecture import max_seq_len
-from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 

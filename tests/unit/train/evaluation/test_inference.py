@@ -21,8 +21,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaTokenizer
 
 from sentinel_market import UserError, evaluate, generate, resume, tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from testbed.models import ALL_CONFIGS, write_model
 from tests.support.command_line import CommandLine
-from tests.support.models import ALL_CONFIGS, write_model
 from tests.support.own_tokenizers import train_tokenizer
 from tests.unit.submitter.support import write_rows
 

@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 import torch
 
-from lab.harness.prompts import DIGITS_SAMPLING, word_vocabulary
-from sentinel_market.train.config.metrics import ValidationPoint
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.config.metrics import ValidationPoint
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.values.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.evaluation.groups import take_sample, warn_of_flat_rewards
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
+from testbed.models import make_job_spec, write_model
+from testbed.prompts import DIGITS_SAMPLING, word_vocabulary
 from tests.support.command_line import CommandLine
-from tests.support.models import make_job_spec, write_model
 from tests.unit.submitter.support import chat_rows, write_rows
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError

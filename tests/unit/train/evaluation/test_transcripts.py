@@ -6,14 +6,14 @@ from itertools import chain
 
 import pytest
 
-from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.tools import detect_tool_format
-from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.evaluation.transcripts import make_transcript
 from sentinel_market.train.rewards.replies import render_replies
-from tests.support.thinking import read_template
-from tests.support.tool_templates import tokenizer_for, write_call
+from testbed.thinking import read_template
+from testbed.tool_templates import tokenizer_for, write_call
 from tests.unit.train.data.test_tool_format import TOOLS
 
 XML_CALL = "Hm.</think><tool_call>\n<function=f>\n<parameter=n>\n1\n</parameter>\n</function>\n</tool_call>"

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.train.config.metrics import ValidationPoint
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.engine.config.metrics import ValidationPoint
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.train.output.curve import curve_csv, read_curves
-from tests.support.models import make_job_spec
+from testbed.models import make_job_spec
 
 
 @pytest.mark.parametrize("steps_before", [0, 20])

@@ -15,17 +15,16 @@ import torch
 from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
-from lab.harness.pipeline import padding_mask
 from sentinel_market.cli.main import cli
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.spec import ModelSection, StartSection
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import ModelSection, StartSection
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.evaluation.generation import TextGenerator
-from sentinel_market.train.models.architecture import with_architecture
-from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output import export, weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoint_blobs, write_blob
 from sentinel_market.train.output.folder import add_evaluation, find_base, staging_folder, write_model, write_tokenizer
@@ -41,8 +40,9 @@ from sentinel_market.train.output.record import (
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
-from tests.support import models
-from tests.support.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, make_job_spec
+from testbed import models
+from testbed.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, make_job_spec
+from testbed.pipeline import padding_mask
 from tests.support.quantized import make_quantized_model
 
 pytestmark = pytest.mark.slow

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from sentinel_market.engine.corpus.sequences import token_ids
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train import tune
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.data.corpus import token_ids
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
-from tests.support.models import CONFIGS, write_peft_adapter
-from tests.support.thinking import MODES, QUESTION, SYSTEM, make_rows, make_tokenizer, read_template
+from testbed.models import CONFIGS, write_peft_adapter
+from testbed.thinking import MODES, QUESTION, SYSTEM, make_rows, make_tokenizer, read_template
 
 pytestmark = pytest.mark.slow
 

@@ -11,12 +11,12 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import read_corpus, require_valid_reference, train_batch, validation_batch
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference, train_batch, validation_batch
-from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
 from sentinel_market.train.planning.adapter import inherit_options, list_warnings
@@ -24,12 +24,12 @@ from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import write_model, write_peft_adapter
+from testbed.models import write_model, write_peft_adapter
+from tests.unit.engine.models.test_hub import COMMIT, Hub
+from tests.unit.engine.models.test_hub import hub as hub  # noqa: PLC0414
 from tests.unit.submitter import support
 from tests.unit.submitter.support import chat_rows, write_rows
 from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
-from tests.unit.train.models.test_hub import COMMIT, Hub
-from tests.unit.train.models.test_hub import hub as hub  # noqa: PLC0414
 from tests.unit.train.output.test_folder import make_result
 
 pytestmark = pytest.mark.slow

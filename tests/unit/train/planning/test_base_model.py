@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from tests.support.models import write_model
+from testbed.models import write_model
 from tests.unit.submitter.support import quote
 
 

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 import sentinel_market
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.evaluation.samples import choose_answered
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.output.record import read_record

@@ -19,7 +19,7 @@ from lab.bench.restarts import Counts, count_work
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import make_quote
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.continuation import prepare_continuation
 from sentinel_market.train.planning.local import plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
@@ -28,8 +28,8 @@ from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, DiskError
 from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.settings import load_settings
+from testbed.models import write_model
 from tests.support.command_line import CommandLine
-from tests.support.models import write_model
 from tests.unit.submitter.support import NETWORK, chat_rows, interrupt, summary_text
 from tests.unit.train.data.support import jsonl, write
 
@@ -50,7 +50,7 @@ def small_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.copytree(tiny_model(), "base")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 512)
+    monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 512)
     for name, value in {
         "prepare.BLOCK_TOKENS": 8000,
         "prepare._MIN_FIRST_BLOCK": 2000,

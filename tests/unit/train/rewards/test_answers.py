@@ -10,13 +10,14 @@ from click.testing import CliRunner
 
 from sentinel_market import tune
 from sentinel_market.cli.main import cli
-from sentinel_market.train.config.rewards import parse_reward
-from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.engine.config.rewards import parse_reward
+from sentinel_market.engine.config.spec import SamplingSection
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.rewards.answers import split_reasoning
+from sentinel_market.train.rewards.decoding import read_completion
 
 ANALYSIS = "<|channel|>analysis<|message|>"
 FINAL = "<|channel|>final<|message|>"

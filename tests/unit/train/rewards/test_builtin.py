@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sentinel_market.train.config.rewards import parse_reward
+from sentinel_market.engine.config.rewards import parse_reward
 from sentinel_market.train.rewards.builtin import check_reference, score_builtin
 from sentinel_market.train.rewards.inputs import Completion
 

@@ -19,11 +19,13 @@ import anyio
 import httpx
 import pytest
 
+from sentinel_market.engine.config.rewards import TrainerState
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards import functions, retries
 from sentinel_market.train.rewards.batches import MAX_CALLS_PER_TURN, MAX_REPLY_CHARS
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.grading import load_graders
-from sentinel_market.train.rewards.inputs import Completion, RewardRow, TrainerState
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError, RewardError
 
 ROWS = [RewardRow(prompt="q", columns={"secret": line}, location=f"train.jsonl, line {line}") for line in (1, 2)]

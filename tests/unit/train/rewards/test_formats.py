@@ -8,11 +8,11 @@ from typing import Any, get_args
 
 import pytest
 
-from sentinel_market.train.config.tool_format import FormatName
+from sentinel_market.engine.config.tool_format import FormatName
 from sentinel_market.train.rewards.formats import parse_turn
 from sentinel_market.train.rewards.inputs import Message
+from testbed.tool_templates import TOOL_FORMAT, write_call
 from tests.support.hostile_tools import HOSTILE_TURNS
-from tests.support.tool_templates import TOOL_FORMAT, write_call
 
 CALL = write_call("f", x=1)
 PARSED = {"type": "function", "function": {"name": "f", "arguments": {"x": 1}}}

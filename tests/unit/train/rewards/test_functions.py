@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 import torch
 
+from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards import functions
 from sentinel_market.train.rewards.functions import call_function, load_function
-from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import RewardError
 
 ROWS = [

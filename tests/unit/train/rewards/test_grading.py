@@ -11,7 +11,7 @@ import sentinel_market
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import ConfigError, RewardError
-from tests.support.models import write_model
+from testbed.models import write_model
 
 pytestmark = pytest.mark.slow
 

@@ -13,15 +13,15 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
 import sentinel_market
+from sentinel_market.engine.corpus.vocabulary import make_vocabulary
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.vocabulary import make_vocabulary
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.output.record import TaskMetric, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
+from testbed.models import CONFIGS
 from tests.support.command_line import CommandLine
-from tests.support.models import CONFIGS
 from tests.unit.submitter.support import write_rows
 
 pytestmark = pytest.mark.slow

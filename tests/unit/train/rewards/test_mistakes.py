@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from testbed.models import write_model
 from tests.support.command_line import CommandLine
-from tests.support.models import write_model
 from tests.unit.submitter.support import write_rows
 
 pytestmark = pytest.mark.slow

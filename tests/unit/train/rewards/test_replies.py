@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers
 
-from sentinel_market.train.config.tool_format import TOOL_NAME
+from sentinel_market.engine.config.tool_format import TOOL_NAME
 from sentinel_market.train.rewards.replies import ReplyEncoder, ReplyTokenizer, render_opening, render_replies
 from sentinel_market.utils.errors import RewardError
+from testbed.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer
 from tests.support.hostile_tools import FAILING_TOKENIZERS, HARMLESS_TOKENIZERS, HONEST_TOKENIZER, replacing
-from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer
 
 TOKENIZER = tool_tokenizer("<think>")
 

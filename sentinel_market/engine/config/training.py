@@ -1,0 +1,64 @@
+"""The hyperparameters and the learning rate schedule of a step. `inputs.training_config` derives them from a spec."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from sentinel_market.engine.config.spec import TrainingSection
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainingConfig(TrainingSection):
+    """A run's hyperparameters, with the values from other parts of the spec that a step needs.
+
+    `TrainingSection` declares each hyperparameter with its default and its range, which reading a spec enforces.
+
+    Attributes:
+        seed: The random seed for the order of the batches and for the initial weights.
+        replicas: The number of data-parallel replicas. The schedule advances when each of them has taken a step.
+        steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
+        earliest_decay: See `StartSection`.
+    """
+
+    seed: int = 0
+    replicas: int = 1
+    steps_before: int = 0
+    earliest_decay: int = 0
+
+    @property
+    def decay_start(self) -> int:
+        """The steps before the decay, with those of earlier runs. A longer warm-up delays it."""
+        total = self.steps_before + self.steps
+        default = math.ceil(total / 5) if self.schedule == "wsd" else total
+        return max(self.earliest_decay, total - (self.decay_steps or default))
+
+    def clipping_bound(self, num_parts: int) -> float:
+        """Return the norm to which each pipeline stage, or parameter group of a local step, clips its gradient.
+
+        The whole gradient then stays within `max_grad_norm`.
+        """
+        return self.max_grad_norm / math.sqrt(num_parts)
+
+    def learning_rate_at(self, position: int) -> float:
+        """Return the learning rate after `position` steps of this run: linear warm-up, the peak, and the decay."""
+        step = (self.steps_before + position) // self.replicas
+        warmup = math.ceil(self.warmup_steps / self.replicas)
+        if step < warmup:
+            return round(self.learning_rate * (step + 1) / warmup, 12)
+        decay_start = self.decay_start // self.replicas
+        if step < decay_start or self.schedule == "constant":
+            return self.learning_rate
+        last_peak = max(warmup, decay_start - 1)
+        span = math.ceil((self.steps_before + self.steps) / self.replicas) - 1 - last_peak
+        progress = min(1.0, (step - last_peak) / span) if span > 0 else 1.0
+        share = 0.5 * (1.0 + _cosine(math.pi * progress)) if self.schedule == "cosine" else 1.0 - progress
+        return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
+
+
+def _cosine(x: float) -> float:
+    """Return the cosine of x from 0 to pi by its Taylor series. The last bit of `math.cos` depends on the system."""
+    result = 1.0
+    for n in range(32, 0, -2):
+        result = 1.0 - result * x * x / (n * (n - 1))
+    return result

@@ -1,0 +1,257 @@
+"""The tokenized dataset of a run as one file, with a training and a validation split.
+
+`data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine. A large corpus
+has most of its training rows in `data.shards`, which are fetched when a batch needs them.
+
+A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
+of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
+marks, and `token_ids` removes them.
+
+For an objective that samples, each sequence is one prompt, and its only target marks the prompt's last token.
+What only rewards and environments read is in a second file, the *reward data*, which never leaves the user's machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import groupby
+from typing import Final
+
+import safetensors
+import safetensors.torch
+import torch
+from pydantic import ConfigDict, TypeAdapter
+from torch import Tensor
+
+from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
+from sentinel_market.engine.config.spec import shard_rows
+from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.corpus.vocabulary import NO_VOCABULARY, Vocabulary
+from sentinel_market.utils.blobs import DIGEST_BYTES, digest_blob, split_digests
+from sentinel_market.utils.errors import ConfigError
+
+IGNORED: Final = -100
+"""The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
+_PARTS = ("train", "validation")
+_REWARD_DATA: Final = TypeAdapter(
+    tuple[Sequence[bytes], Sequence[bytes], Vocabulary],
+    config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
+)
+
+
+@dataclass(frozen=True)
+class Sequences:
+    """n packed sequences of T positions each.
+
+    Attributes:
+        tokens: int32, shape [n, T]. The input ids, with document marks.
+        targets: int32, shape [n, T]. The next-token labels, or `IGNORED`.
+        reward_rows: If the sequences are prompts, the `RewardRow` of each as JSON.
+    """
+
+    tokens: Tensor
+    targets: Tensor
+    reward_rows: Sequence[bytes] = ()
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def take(self, rows: list[int] | slice) -> tuple[Tensor, Tensor]:
+        """Return the tokens and the targets of these rows: int64, shape [B, T] each."""
+        return self.tokens[rows].long(), self.targets[rows].long()
+
+    def lengths(self) -> Tensor:
+        """Return each row's length, without the padding after its last target: int64, shape [n]."""
+        # In each reversed row, the index of the first target is the number of padding positions.
+        return self.targets.shape[1] - (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
+
+    def prompt(self, row: int) -> list[int]:
+        """Return the token ids of a row that is a prompt."""
+        length = int((self.targets[row] != IGNORED).nonzero()[-1]) + 1
+        return self.tokens[row, :length].tolist()
+
+    def find_problem(self, seq_len: int, vocab_size: int) -> str:
+        """Return the first problem with untrusted shapes, masks or token ids, or "" if they are valid."""
+        for rows in (self.tokens, self.targets):
+            if rows.dtype != torch.int32 or rows.shape != (*self.tokens.shape[:1], seq_len) or not rows.numel():
+                return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"
+        has_target = self.targets != IGNORED
+        if not has_target.any(dim=1).all():
+            return "has a sequence in which every token is masked"
+        for ids in (token_ids(self.tokens), self.targets[has_target]):
+            if ids.min() < 0 or ids.max() >= vocab_size:
+                return f"has tokens outside the model's vocabulary of {vocab_size}"
+        return ""
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """The tokenized dataset of a run, addressed by its digest.
+
+    Attributes:
+        train: The training rows that are in no shard. They are numbered after the sharded rows.
+        vocabulary: If the sequences are prompts, the tokenizer that decodes their completions.
+        reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
+        shards: The digests of the shards.
+        read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
+        validation_sources: In a mixture, the index of each validation row's source: int64, shape [n].
+    """
+
+    train: Sequences
+    validation: Sequences
+    vocabulary: Vocabulary = NO_VOCABULARY
+    reference_adapter: Tensor | None = None
+    shards: tuple[str, ...] = ()
+    read_shard: Callable[[str], Sequences] | None = None
+    validation_sources: Tensor | None = None
+
+    @property
+    def seq_len(self) -> int:
+        """T, the number of positions in each sequence."""
+        return self.train.tokens.shape[1]
+
+    @property
+    def num_rows(self) -> int:
+        """The total number of training rows, including the rows in shards."""
+        return len(self.shards) * shard_rows(self.seq_len) + len(self.train)
+
+    def load(self, rows: list[int]) -> tuple[Sequences, list[int]]:
+        """Return a `Sequences` that contains these training rows, and each row's index in it. Raises ShardError."""
+        if not self.shards:
+            return self.train, rows
+        assert self.read_shard is not None
+        rows_per_shard = shard_rows(self.seq_len)
+        num_shards = len(self.shards)
+        tokens, targets = [], []
+        # `self.train` acts as one more shard, which may be longer than the others.
+        for index, run in groupby(rows, key=lambda row: min(row // rows_per_shard, num_shards)):
+            part = self.train if index == num_shards else self.read_shard(self.shards[index])
+            offsets = [row - index * rows_per_shard for row in run]
+            tokens.append(part.tokens[offsets])
+            targets.append(part.targets[offsets])
+        return Sequences(torch.cat(tokens), torch.cat(targets)), list(range(len(rows)))
+
+    @cached_property
+    def digest(self) -> str:
+        """The BLAKE3 digest of the file, as 64 hex digits. The spec names the data by it."""
+        return digest_blob(self.to_bytes())
+
+    def to_bytes(self) -> bytes:
+        """Return the public file: the digests of the shards, followed by the tensors as safetensors."""
+        tensors = {
+            "train.tokens": self.train.tokens,
+            "train.targets": self.train.targets,
+            "validation.tokens": self.validation.tokens,
+            "validation.targets": self.validation.targets,
+        }
+        tensors = {name: rows.int() for name, rows in tensors.items()}
+        if self.validation_sources is not None:
+            tensors["validation.sources"] = self.validation_sources
+        if self.reference_adapter is not None:
+            tensors["reference_adapter"] = self.reference_adapter
+        # The library refuses tensors that share memory, so each is cloned.
+        content = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
+        return bytes.fromhex("".join(self.shards)) + bytes(content)
+
+    @cached_property
+    def reward_data(self) -> bytes:
+        """The private file with the reward rows and the vocabulary. Only prompts have one."""
+        if not self.vocabulary.size:
+            return b""
+        return _REWARD_DATA.dump_json((self.train.reward_rows, self.validation.reward_rows, self.vocabulary))
+
+    def with_reward_data(self, reward_data: bytes) -> Corpus:
+        """Return the corpus with the content of its private file, which is trusted and may be empty."""
+        if not reward_data:
+            return self
+        train_rows, validation_rows, vocabulary = _REWARD_DATA.validate_json(reward_data)
+        train = replace(self.train, reward_rows=train_rows)
+        validation = replace(self.validation, reward_rows=validation_rows)
+        return replace(self, train=train, validation=validation, vocabulary=vocabulary)
+
+    @classmethod
+    def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
+        """Read an untrusted file. `engine.inputs.read_corpus` also checks the objective's requirements.
+
+        Raises:
+            ConfigError: The file is damaged, or does not match `seq_len` or `vocab_size`.
+        """
+        start = DIGEST_BYTES * num_shards
+        try:
+            named = safetensors.torch.load(data[start:])
+            train, validation = (Sequences(named[f"{part}.tokens"], named[f"{part}.targets"]) for part in _PARTS)
+        except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
+            raise ConfigError(f"the run's data cannot be read ({error!r:.100}); prepare it again") from None
+        for name, part in zip(_PARTS, (train, validation), strict=True):
+            forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
+            if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
+                continue  # The run has no validation set.
+            problem = part.find_problem(seq_len, vocab_size)
+            if problem:
+                raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
+        sources = named.get("validation.sources")
+        if sources is not None and not (
+            (sources.dtype, sources.shape) == (torch.int64, (len(validation),))
+            and sources.equal(sources % MAX_SOURCE_CURVES)
+        ):
+            raise ConfigError("the run's data does not name one source for each validation row; prepare it again")
+        return cls(
+            train,
+            validation,
+            reference_adapter=named.get("reference_adapter"),
+            shards=split_digests(data[:start]),
+            validation_sources=sources,
+        )
+
+
+def mix_sequences(parts: Sequence[Sequences]) -> tuple[Sequences, Tensor]:
+    """Interleave the rows of several sources, and return them with the index of each row's source.
+
+    An evaluation reads only the first rows. So each source's first row comes first, and its others are spread evenly.
+    """
+    places = torch.cat([torch.arange(len(part)) / len(part) for part in parts])
+    order = places.argsort(stable=True)
+    tokens = torch.cat([part.tokens for part in parts])
+    targets = torch.cat([part.targets for part in parts])
+    sources = torch.repeat_interleave(torch.tensor(list(map(len, parts))))
+    return Sequences(tokens[order], targets[order]), sources[order]
+
+
+def pack_prompts(prompts: Sequence[Sequence[int]], rows: Sequence[RewardRow], seq_len: int) -> Sequences:
+    """Put each prompt, as 1 to `seq_len` token ids, into a sequence of its own, with its row of the data."""
+    tokens = torch.zeros((len(prompts), seq_len), dtype=torch.int32)
+    targets = torch.full_like(tokens, IGNORED)
+    for row, prompt in enumerate(prompts):
+        tokens[row, : len(prompt)] = torch.tensor(prompt)
+        targets[row, len(prompt) - 1] = 0
+    return Sequences(tokens, targets, [row.to_bytes() for row in rows])
+
+
+def token_ids(tokens: Tensor) -> Tensor:
+    """Return integer tokens of any shape without their document marks."""
+    return torch.where(tokens < 0, ~tokens, tokens)
+
+
+def position_ids(starts: Tensor) -> Tensor:
+    """Return each token's position in its document: int64, shape [B, T].
+
+    Args:
+        starts: bool, shape [B, T]. It is true where a document begins.
+    """
+    index = torch.arange(starts.shape[1], device=starts.device).expand_as(starts)
+    # The running maximum is the index at which the current document begins.
+    return index - (index * starts).cummax(dim=1).values
+
+
+def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
+    """Return whether each row has exactly two documents, both with a target. The tensors are integers of shape [n, T].
+
+    The first document is a prompt with its chosen answer, and the second the same prompt with the rejected one.
+    """
+    has_mark = tokens < 0
+    in_second = has_mark.cummax(dim=1).values
+    has_target = targets != IGNORED
+    both_have_targets = (has_target & ~in_second).any(dim=1) & (has_target & in_second).any(dim=1)
+    return bool((both_have_targets & (has_mark.count_nonzero(dim=1) == 1)).all())

@@ -1,0 +1,148 @@
+"""The shards of a large corpus: writing them as a stream, keeping them on this machine, and reading them.
+
+A shard is n rows without a header: little-endian int32 of shape [n, 2, T], with each row's tokens and then its targets.
+`config.spec.shard_rows` gives n. The machine that has prepared a corpus keeps all its shards in one file.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import numpy as np
+import torch
+
+from sentinel_market.engine.config.spec import MAX_SHARDS, shard_bytes, shard_rows
+from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.files import cache_folder, disk_errors
+from sentinel_market.utils.mapped import Blob
+
+Fetch = Callable[[str], Blob | None]
+"""Returns the blob with a digest, or None if it is absent. It may raise MalformedError if the blob is too large."""
+
+PARALLEL_DOWNLOADS: Final = 16
+"""This many shards are downloaded at a time, because an update of local steps can read hundreds."""
+_CACHED_SHARDS: Final = 16
+_MAX_KEPT_SHARDS: Final = 32
+"""The rows of this many shards stay in the corpus's own file, so that a lie cannot spare all rows of the loss check."""
+
+
+class ShardError(ConfigError):
+    """A shard of the run's data cannot be used."""
+
+    def __init__(self, digest: str, problem: str) -> None:
+        super().__init__(f"the shard {digest[:16]} of the data {problem}")
+        self.digest = digest
+
+
+class MissingShardError(ShardError):
+    """A shard is absent. On a network, its upload may still come."""
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(digest, "is missing")
+
+
+@disk_errors()
+def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tuple[tuple[str, ...], Sequences]:
+    """Shuffle the rows of all blocks on disk, and cut them into shards.
+
+    Returns:
+        The digests of the shards, and the remaining rows. Those are a sample of the data that every machine has: about
+        a sixteenth of the rows, at least one shard's worth, and at most about 2 million tokens.
+
+    Raises:
+        ConfigError: The data needs more than `MAX_SHARDS` shards.
+        DiskError: The disk is full. Nothing stays on it.
+    """
+    size = shard_rows(seq_len)
+    row_bytes = 8 * seq_len  # Each position has an int32 token and an int32 target.
+    _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
+    with tempfile.TemporaryFile(dir=_folder()) as spill, tempfile.TemporaryDirectory(dir=_folder()) as staging:
+        for block in blocks:
+            spill.write(np.stack([block.tokens, block.targets], axis=1).astype("<i4", copy=False).data)
+            if spill.tell() > MAX_SHARDS * size * row_bytes:
+                raise ConfigError(
+                    f"the data has more than {MAX_SHARDS * size * seq_len:,} tokens; pass a smaller --tokens"
+                )
+        spill.flush()
+        # Unlike NumPy's newer generators, this one gives the same numbers in every version.
+        order = np.random.RandomState(seed % 2**32).permutation(spill.tell() // row_bytes)
+        num_full = len(order) // size
+        num_sharded = max(0, num_full - 1 - min(num_full // 16, _MAX_KEPT_SHARDS)) * size
+
+        digests = []
+        path = Path(staging) / "shards"
+        with path.open("wb") as file:
+            for start in range(0, num_sharded, size):
+                shard = _read_rows(spill, order[start : start + size], row_bytes)
+                file.write(shard)
+                digests.append(digest_blob(shard))
+        path.replace(_shard_file(digests))
+        return tuple(digests), _decode(_read_rows(spill, order[num_sharded:], row_bytes), seq_len)
+
+
+def open_local_shards(corpus: Corpus) -> Fetch:
+    """Return a reader of the shards that `write_shards` has kept on this machine. A damaged shard counts as absent."""
+    path = _shard_file(corpus.shards)
+    size = shard_bytes(corpus.seq_len)
+    offsets = {digest: index * size for index, digest in enumerate(corpus.shards)}
+
+    def fetch(digest: str) -> bytes | None:
+        if not path.is_file():
+            return None
+        with path.open("rb") as file:
+            data = os.pread(file.fileno(), size, offsets[digest])
+        return data if digest_blob(data) == digest else None
+
+    return fetch
+
+
+def has_local_shards(corpus: Corpus) -> bool:
+    """Return whether the corpus has no shards, or this machine has their file."""
+    return not corpus.shards or _shard_file(corpus.shards).is_file()
+
+
+def make_shard_reader(fetch: Fetch, *, seq_len: int, vocab_size: int) -> Callable[[str], Sequences]:
+    """Return a function that fetches and checks an untrusted shard, or raises ShardError. It caches the last few."""
+
+    @lru_cache(maxsize=_CACHED_SHARDS)
+    def read(digest: str) -> Sequences:
+        size = shard_bytes(seq_len)
+        try:
+            data = fetch(digest)
+        except MalformedError:
+            raise ShardError(digest, f"has more than {size:,} bytes") from None
+        if data is None:
+            raise MissingShardError(digest)
+        if len(data) != size:
+            raise ShardError(digest, f"has {len(data):,} bytes, and not {size:,}")
+        shard = _decode(data, seq_len)
+        problem = shard.find_problem(seq_len, vocab_size)
+        if problem:
+            raise ShardError(digest, problem)
+        return shard
+
+    return read
+
+
+def _folder() -> Path:
+    return cache_folder() / "shards"
+
+
+def _shard_file(digests: Sequence[str]) -> Path:
+    return _folder() / digest_blob("".join(digests).encode())
+
+
+def _read_rows(file: BinaryIO, rows: Iterable[int], row_bytes: int) -> bytes:
+    return b"".join(os.pread(file.fileno(), row_bytes, int(row) * row_bytes) for row in rows)
+
+
+def _decode(data: Blob, seq_len: int) -> Sequences:
+    rows = torch.from_numpy(np.frombuffer(data, "<i4").astype(np.int32)).view(-1, 2, seq_len)
+    return Sequences(rows[:, 0], rows[:, 1])

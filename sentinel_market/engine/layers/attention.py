@@ -1,0 +1,153 @@
+"""Attention over packed documents without a dense mask, registered with `transformers`.
+
+Native attention calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
+longer than a sliding window gets a mask. Portable attention is in `engine.compute.attention`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from transformers import AttentionInterface, AttentionMaskInterface
+from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
+from transformers.masking_utils import eager_mask, sdpa_mask
+
+from sentinel_market.engine.compute.attention import CausalMask, attend
+from sentinel_market.engine.corpus.sequences import position_ids
+from sentinel_market.engine.layers.kv_cache import CodeLayer
+
+_NATIVE: Final = "sentinel_documents"
+_UNPACKED: Final = "sentinel_rows"
+_PORTABLE: Final = "sentinel_portable"
+
+
+def use_own_attention(transformer: Any, *, portable: bool, is_recurrent: bool) -> None:
+    """Replace the attention of a model. In a native class, a model that cannot use `sdpa` is left as it is."""
+    config = transformer.config
+    if portable:
+        config._attn_implementation = _PORTABLE
+    elif config._attn_implementation == "sdpa":
+        config._attn_implementation = _UNPACKED if is_recurrent else _NATIVE
+    if hasattr(transformer.base_model, "_maybe_slice_kv_shared_inputs"):
+        # Gemma 4 slices its masks to the tokens whose logits are needed. A stage needs all tokens.
+        transformer.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
+
+
+def _make_causal_mask(
+    *,
+    batch_size: int,
+    kv_length: int,
+    q_offset: int | Tensor,
+    mask_function: Callable[..., Tensor],
+    attention_mask: Tensor | None,
+    device: torch.device,
+    local_size: int | None = None,
+    **_: object,
+) -> CausalMask:
+    """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
+
+    Args:
+        q_offset: The index of the first query. The decoder gives that of a single token as a tensor of shape [1].
+        attention_mask: bool, shape [B, K]. It is false for padding. Each padding token becomes a document.
+        local_size: The size of a sliding window.
+    """
+    rows = torch.arange(batch_size, device=device).unsqueeze(1)
+    later = torch.arange(1, kv_length, device=device).unsqueeze(0)
+    continues = mask_function(rows, 0, later, later - 1).expand(batch_size, -1)
+    if attention_mask is not None:
+        continues = continues & attention_mask[rows, later - 1]
+    starts = functional.pad(~continues, (1, 0), value=True)
+    if not isinstance(q_offset, Tensor):
+        # The host reads the mask to skip hidden tiles. Decoding leaves it on the device, because a copy would sync.
+        starts = starts.cpu()
+    indices = torch.arange(kv_length, device=starts.device)
+    document_starts = indices - position_ids(starts)
+    first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)
+    if isinstance(q_offset, Tensor):
+        return CausalMask(document_starts, first_keys[:, q_offset], query_index=q_offset)
+    return CausalMask(document_starts, first_keys[:, q_offset:])
+
+
+def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
+    """Build the mask of native attention. Generation pads its rows instead of packing them, so it uses sdpa's mask."""
+    if arguments["attention_mask"] is None:
+        return _make_causal_mask(**arguments)
+    if arguments["q_length"] == 1 and torch.is_autocast_enabled("cuda"):
+        # sdpa would convert a token's boolean mask to this additive one again in every layer.
+        return eager_mask(**arguments | {"dtype": torch.bfloat16})
+    return sdpa_mask(**arguments)
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]  # Each packing of documents would need its own graph.
+def _attend_natively(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D], computed for each document on its own."""
+    if not isinstance(mask, CausalMask):
+        return _call_sdpa(module, query, key, value, mask, **options)
+    if not mask.first_keys.any():
+        return _call_sdpa(module, query, key, value, None, **options)
+
+    batch_size, num_heads, length, _ = query.shape
+    row_starts = length * torch.arange(batch_size).unsqueeze(1)
+    bounds = [*torch.unique_consecutive(mask.document_starts + row_starts).tolist(), batch_size * length]
+    lengths = [stop - start for start, stop in pairwise(bounds)]
+    # Use one `split` over all rows. With slicing, autograd would allocate a full-size gradient for each document.
+    documents = [torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value)]
+    first_keys = torch.split((mask.first_keys - mask.document_starts).flatten(), lengths)
+    outputs = []
+    for *tensors, firsts in zip(*documents, first_keys, strict=True):
+        window = None
+        if firsts[-1]:  # The document is longer than a sliding window.
+            window = torch.ones((1, 1, len(firsts), len(firsts)), dtype=torch.bool, device=query.device)
+            # Keep a band of `len(firsts) - firsts[-1]` keys for each query, which is the window's size.
+            window.tril_().triu_(int(firsts[-1]) + 1 - len(firsts))
+        own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
+        outputs.append(_call_sdpa(module, own_query, own_key, own_value, window, **options)[0])
+    return torch.cat(outputs, dim=1).view(batch_size, length, num_heads, -1), None
+
+
+def _call_sdpa(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Call `sdpa` with a fused kernel. CUDA has none for grouped-query attention in fp32, so KV heads are repeated."""
+    is_fp32_on_cuda = query.is_cuda and not torch.is_autocast_enabled("cuda")
+    if is_fp32_on_cuda and query.shape[2] > 1 and use_gqa_in_sdpa(mask, key, value):
+        key, value = (repeat_kv(x, query.shape[1] // x.shape[1]) for x in (key, value))
+    return sdpa_attention_forward(module, query, key, value, mask, **options)
+
+
+def _attend_portably(
+    _module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor | tuple[Tensor, CodeLayer],
+    mask: CausalMask | Tensor,
+    *,
+    scaling: float,
+    softcap: float | None = None,
+    s_aux: Tensor | None = None,
+    **_: object,
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D]. `s_aux` is the sinks of gpt-oss."""
+    if isinstance(mask, Tensor):  # Qwen4 selects the keys of each query, and gives an additive mask [B, 1, Q, K].
+        zeros = torch.zeros((len(key), key.shape[2]), dtype=torch.int64)
+        mask = CausalMask(zeros, zeros[:, : query.shape[2]], selected=mask.squeeze(1) == 0)
+    stored = None
+    if isinstance(value, tuple):
+        new_value, cache = value
+        key, value, stored = cache.append(key, new_value, mask)
+    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux, stored=stored), None
+
+
+AttentionInterface.register(_NATIVE, _attend_natively)
+AttentionMaskInterface.register(_NATIVE, _make_native_mask)
+AttentionInterface.register(_UNPACKED, _call_sdpa)  # The rows of a recurrent model are never packed.
+AttentionMaskInterface.register(_UNPACKED, sdpa_mask)
+AttentionInterface.register(_PORTABLE, _attend_portably)
+AttentionMaskInterface.register(_PORTABLE, _make_causal_mask)

@@ -1,0 +1,255 @@
+"""Requests to the Hugging Face hub. `base_model` calls these functions.
+
+Configurations and tokenizers arrive in the hub's own cache, where a *snapshot* is the folder of one revision. Weights
+never do: `stream_file` hands their bytes to the store, which keeps only the tensors that this machine needs.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+from pydantic import TypeAdapter
+
+from sentinel_market.engine.config.spec import ModelSection, WeightFile
+from sentinel_market.engine.models.catalog import Catalog, read_raw_headers
+from sentinel_market.engine.models.folder import INDEX_FILE, weight_files
+from sentinel_market.engine.models.store import Chunks
+from sentinel_market.utils.errors import ConfigError, DownloadError
+from sentinel_market.utils.throttle import Throttle
+
+TOKENIZER_FILES: Final = (
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "chat_template.jinja",
+    "additional_chat_templates/*.jinja",
+)
+"""Patterns of the files that `AutoTokenizer` reads."""
+SMALL_FILES: Final = ["config.json", "generation_config.json", "adapter_config.json", INDEX_FILE, *TOKENIZER_FILES]
+"""Patterns of the files that are needed to plan a run. They include no weights."""
+_RESUME_PAUSES: Final = (0, 1, 5, 20, 60)
+"""The seconds before each attempt to resume a download that has begun."""
+_MAX_CONFIG_BYTES: Final = 1 << 20
+_STALL_SECONDS: Final = 60
+_HUB_TIMEOUT_SECONDS: Final = 10
+_HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+
+
+class HubUnreachableError(DownloadError):
+    """The model hub does not answer, and the model is not in its cache here."""
+
+
+def hub_restriction(model: ModelSection) -> str:
+    """Return "private" or "gated" for a model that needs a login. Return "" otherwise, or if the hub does not say."""
+    from huggingface_hub import model_info
+
+    if not model.is_on_hub:
+        return ""
+    try:
+        info = model_info(model.name, timeout=_HUB_TIMEOUT_SECONDS)
+    except Exception:  # noqa: BLE001 (the hub's client lets the errors of its HTTP library through)
+        return ""
+    if info.private:
+        return "private"
+    return "gated" if info.gated else ""
+
+
+def is_served_without_token(model: ModelSection) -> bool:
+    """Return whether the hub serves a model's files anonymously. The local cache is not consulted.
+
+    Raises:
+        ConfigError: Its config.json exceeds the size limit for untrusted models.
+        HubUnreachableError: The hub does not answer.
+    """
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    try:
+        with _hub_errors(model):
+            url = hf_hub_url(model.name, "config.json", revision=model.revision)
+            size = get_hf_file_metadata(url, token=False, timeout=_HUB_TIMEOUT_SECONDS).size
+    except HubUnreachableError:
+        raise
+    except ConfigError:
+        return False
+    if size is None or size > _MAX_CONFIG_BYTES:
+        raise ConfigError(f"config.json of {model.name} is larger than {_MAX_CONFIG_BYTES >> 20} MiB")
+    return True
+
+
+def list_weight_files(model: ModelSection, snapshot: Path) -> tuple[WeightFile, ...]:
+    """Return the files that `from_pretrained` reads, with the sizes and digests that the hub lists.
+
+    Args:
+        snapshot: The folder that `download_small_files` has returned.
+
+    Raises:
+        ConfigError: The weights are missing, or the hub lists no digest for them.
+        HubUnreachableError: The hub does not answer.
+    """
+    from huggingface_hub import RepoFile, list_repo_tree
+
+    with _hub_errors(model):
+        tree = list_repo_tree(model.name, revision=model.revision, recursive=True)
+        listed = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
+    files = []
+    for name in weight_files(snapshot, listed, model.name):
+        entry = listed.get(name)
+        if entry is None:
+            raise ConfigError(f"{name} of {model.name} is missing on the hub; choose another model or revision")
+        fields = {"name": name, "size": entry.size, "digest": entry.lfs and entry.lfs.sha256}
+        try:
+            files.append(TypeAdapter(WeightFile).validate_python(fields, strict=False))
+        except ValueError:
+            raise ConfigError(
+                f"the hub lists no SHA-256 for {name} of {model.name}; download the model, and name its folder"
+            ) from None
+    return tuple(files)
+
+
+def fetch_catalog(model: ModelSection, files: Sequence[WeightFile], *, anonymous: bool = False) -> Catalog:
+    """Download the headers of these files, and no weights. With `anonymous`, no token is sent.
+
+    Raises:
+        ConfigError: The hub refuses a file, or its header is damaged.
+        HubUnreachableError: The hub does not answer.
+    """
+    headers = read_raw_headers([file.name for file in files], partial(fetch_range, model, anonymous=anonymous))
+    return Catalog(files=tuple(files), headers=headers)
+
+
+def fetch_range(model: ModelSection, file: str, start: int, stop: int, *, anonymous: bool = False) -> bytes:
+    """Download the bytes of a file from `start` up to `stop`. It raises the errors of `fetch_catalog`."""
+    return b"".join(_request_range(model, file, range(start, stop), anonymous=anonymous)) if start < stop else b""
+
+
+def stream_file(
+    model: ModelSection, file: WeightFile, *, anonymous: bool = False, max_bandwidth: int | None = None
+) -> Chunks:
+    """Yield a file's bytes, unverified, and never more than its stated size. A broken connection is resumed.
+
+    Args:
+        max_bandwidth: The limit on its speed, in bit/s.
+
+    Raises:
+        ConfigError: The hub refuses the file, or it is shorter than stated.
+        HubUnreachableError: The hub does not answer.
+    """
+    from huggingface_hub.utils.tqdm import tqdm
+
+    position = 0
+    throttle = Throttle(max_bandwidth)
+    pauses: Iterator[int] = iter(())  # There are no retries until the first bytes arrive.
+    progress = tqdm(  # type: ignore[no-untyped-call]
+        desc=file.name, total=file.size, unit="B", unit_scale=True, disable=None, leave=False
+    )
+    with progress:
+        while position < file.size:
+            try:
+                for chunk in _request_range(model, file.name, range(position, file.size), anonymous=anonymous):
+                    position += len(chunk)
+                    pauses = iter(_RESUME_PAUSES)
+                    throttle.wait(len(chunk))
+                    progress.update(len(chunk))
+                    yield chunk
+            except HubUnreachableError:
+                pause = next(pauses, None)
+                if pause is None:
+                    raise
+                time.sleep(pause)
+
+
+def download_small_files(model: ModelSection, patterns: Sequence[str] = SMALL_FILES) -> Path:
+    """Download the model's files that match these patterns. Return their folder in the hub's cache.
+
+    Raises:
+        ConfigError: The hub has no such model, or gives it only after a login.
+        HubUnreachableError: The hub does not answer, and the files are not in its cache.
+    """
+    from huggingface_hub import snapshot_download
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    with disable_progress_bars(), _hub_errors(model):
+        return Path(snapshot_download(model.name, revision=model.revision or None, allow_patterns=list(patterns)))
+
+
+def download_files(model: ModelSection, names: Sequence[str], *, max_bytes: int) -> Path:
+    """Like `download_small_files`, but raise ConfigError first if the hub lists more than `max_bytes` for a file."""
+    from huggingface_hub import RepoFile, list_repo_tree
+
+    with _hub_errors(model):
+        entries = list(list_repo_tree(model.name, revision=model.revision or None))
+    for entry in entries:
+        if isinstance(entry, RepoFile) and entry.path in names and entry.size > max_bytes:
+            raise ConfigError(f"{entry.path} of {model.name} has more than {max_bytes:,} bytes; choose another")
+    return download_small_files(model, names)
+
+
+def _request_range(model: ModelSection, file: str, wanted: range, *, anonymous: bool) -> Chunks:
+    """Yield exactly the wanted bytes of a file from one request, or raise."""
+    from huggingface_hub import get_session, hf_hub_url
+    from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
+
+    headers = build_hf_headers(token=False if anonymous else None)
+    headers |= {"Range": f"bytes={wanted.start}-{wanted.stop - 1}", "Accept-Encoding": "identity"}
+    remaining = len(wanted)
+    with _hub_errors(model):
+        url = hf_hub_url(model.name, file, revision=model.revision)
+        with get_session().stream("GET", url, headers=headers, timeout=_STALL_SECONDS) as response:
+            response.raise_for_status()
+            is_range = response.status_code == HTTPStatus.PARTIAL_CONTENT
+            is_compressed = response.headers.get("Content-Encoding", "identity") != "identity"
+            if is_compressed or (wanted.start and not is_range):
+                raise OSError(0, "it does not serve byte ranges")
+            for chunk in response.iter_bytes():
+                piece = chunk[:remaining]
+                if piece:
+                    remaining -= len(piece)
+                    yield piece
+                if len(piece) < len(chunk):
+                    break
+    if remaining:
+        raise ConfigError(f"the weights in {file} of {model.name} are damaged (it ends early); choose another model")
+
+
+@contextmanager
+def _hub_errors(model: ModelSection) -> Iterator[None]:
+    """Check the model's name, and turn the errors of the hub's client into sentences for the user."""
+    from huggingface_hub import errors
+
+    revision = f" at revision {model.revision}" if model.is_on_hub else ""
+    not_found = ConfigError(f"{model.name} is no folder here, and no public model of the hub{revision}; check the name")
+    if not _HUB_NAME.fullmatch(model.name):
+        raise not_found
+    try:
+        yield
+    except errors.GatedRepoError:
+        raise ConfigError(
+            f"the hub gives {model.name} only to those who accept its licence; accept it there and set HF_TOKEN"
+        ) from None
+    except Exception as error:  # The hub's client lets the errors of its HTTP library through.
+        responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
+        is_refused = any(getattr(response, "status_code", 0) in (401, 403, 404, 416) for response in responses)
+        if is_refused or isinstance(error, errors.HFValidationError):
+            raise not_found from error
+        reason = getattr(error, "strerror", None) or "no connection"
+        raise HubUnreachableError(
+            f"{model.name} cannot be downloaded from the model hub ({reason}); try again, or name a model's folder"
+        ) from error
+
+
+def snapshot_folder(model: ModelSection) -> Path:
+    """Return the folder of the model's revision in the hub's cache."""
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE, f"models--{model.name.replace('/', '--')}", "snapshots", model.revision)

@@ -1,0 +1,1 @@
+"""The optimizers. `optimizer` has the bit-exact AdamW, and `inner_optimizer` has AdamW and Muon for local steps."""

@@ -1,0 +1,163 @@
+"""Checks that a spec can be trained, before any weights are downloaded.
+
+They run trial passes on a tiny copy of the model, because many unsupported settings show only then.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import Final
+
+import torch
+
+from sentinel_market.engine.compute.portable import UnsupportedOperationError
+from sentinel_market.engine.compute.products import MAX_TERMS
+from sentinel_market.engine.config.objectives import OBJECTIVES
+from sentinel_market.engine.config.rewards import Reward
+from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.models.adapters import get_experts
+from sentinel_market.engine.models.architecture import (
+    get_layers,
+    get_meta_model,
+    has_independent_layers,
+    require_valid_architecture,
+    shrink_model,
+)
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.layout import embedding_and_head_names, stage_layers
+from sentinel_market.engine.models.quantized_files import get_quantized_parameters
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.utils.errors import ConfigError
+
+_CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
+
+
+def require_trainable_spec(spec: TrainSpec) -> None:
+    """Raise ConfigError unless the spec's model can be trained with its stages, compute class and objective."""
+    model, objective = spec.model, spec.training.objective
+    require_trainable(model, spec.parallelism.stages)
+    is_portable = spec.compute_class.is_portable
+    if is_portable:
+        require_portable(model)
+    if spec.training.sampling is not None:
+        failure = _try_sampling(shrink_model(model), portable=is_portable)
+        if failure:
+            raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
+    if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
+        raise ConfigError(
+            f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
+            "the two; train on the chosen answers with --objective sft, or choose another model"
+        )
+
+
+def require_trainable(model: ModelSection, stages: int) -> None:
+    """Raise ConfigError unless the model can be built, computed and cut into this many pipeline stages."""
+    require_valid_architecture(model)
+    problem = _try_step(shrink_model(model), portable=False, trains_vectors=True)
+    if problem:
+        raise ConfigError(f"{model.name} cannot compute {problem} in its config.json; choose another model")
+    if model.quantization != "none" and model.method == "full":
+        raise ConfigError(
+            f"weights in {model.quantization} are frozen, so only adapters can be trained on them; "
+            "use --method lora with a pretrained model, or train without quantization"
+        )
+    get_quantized_parameters(model)  # This raises if the model's matrices cannot be quantized.
+    if model.method == "full":
+        if model.target_modules or model.trainable_tokens:
+            raise ConfigError("target modules and trainable tokens are settings of LoRA; use --method lora")
+        require_full_training(model, pretrained=model.is_pretrained)
+    problem = _find_partition_problem(model, stages)
+    if problem:
+        raise ConfigError(problem)
+
+
+def require_full_training(model: ModelSection, *, pretrained: bool) -> None:
+    """Raise ConfigError if the model has routers, or the constant scales of Gemma 4. Both must stay frozen."""
+    layers = get_layers(get_meta_model(model))
+    if not get_experts(layers) and not hasattr(layers[0], "layer_scalar"):
+        return
+    if pretrained:
+        raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
+    raise ConfigError(
+        f"{model.name} has no weights, and mixture-of-experts models and Gemma 4 cannot be pretrained here; "
+        "choose a dense architecture such as llama or qwen3, or fine-tune a published model"
+    )
+
+
+def require_portable(model: ModelSection) -> None:
+    """Raise ConfigError unless the portable class can compute a trainable model."""
+    feature = find_unportable_feature(model)
+    if feature:
+        raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
+
+
+def find_unportable_feature(model: ModelSection) -> str:
+    """Return a feature of the model that the portable class lacks, such as a rare activation function, or ""."""
+    for module in get_meta_model(model).modules():
+        if max(getattr(module, name, 0) for name in ("head_dim", "head_size")) > MAX_TERMS:
+            return f"attention heads that are wider than {MAX_TERMS}"
+    return _try_step(shrink_model(model), portable=True, trains_vectors=model.method == "full")
+
+
+def _find_partition_problem(model: ModelSection, stages: int) -> str:
+    """Return an error message if the model cannot be split into this many stages, and otherwise ""."""
+    if stages == 1:
+        return ""
+    if stages > model.num_layers:
+        return f"{model.name} has only {model.num_layers} layers for {stages} stages; use fewer stages"
+    if not has_independent_layers(model):
+        return f"the layers of {model.name} pass on more than one activation, so they cannot be cut; use --stages 1"
+    embedding, head = embedding_and_head_names(model)
+    if embedding == head and not model.is_pretrained:
+        return (
+            "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
+            "use one stage, or set tie_word_embeddings to false in config.json"
+        )
+    if embedding == head and model.trainable_tokens:
+        return (
+            f"the embedding of {model.name} is tied to its head, so two stages would train the same tokens; "
+            "use --stages 1, or --trainable-tokens none"
+        )
+    layers = get_layers(get_meta_model(model))
+    for stage in range(stages):
+        own_layers = (layers[index] for index in stage_layers(model, stage, stages))
+        if not any(weight.requires_grad for layer in own_layers for weight in layer.parameters()):
+            return f"stage {stage} of {stages} has none of the target modules; name more of them, or use fewer stages"
+    return ""
+
+
+@lru_cache(maxsize=32)
+def _try_step(model: ModelSection, *, portable: bool, trains_vectors: bool) -> str:
+    """Run a trial forward and backward pass to detect unsupported settings. Return the error, or ""."""
+    tokens = torch.arange(2).unsqueeze(0)
+    try:
+        stage = StageModel(model, portable=portable)
+        stage.load_weights(stage.initial_weights(0))
+        # The tiny copy trains all weights. For LoRA its vectors are frozen again, because some of them have no
+        # portable gradient, such as Gemma 4's expert scales.
+        for parameter in stage.trained_parameters:
+            parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
+        stage.compute_outputs([Microbatch(tokens, tokens)], _CONFIG, tokens.numel())
+        stage.compute_gradient(_CONFIG)
+    except UnsupportedOperationError as error:
+        return error.operation
+    except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
+        return f"the settings ({error!r:.150})"
+    return ""
+
+
+@lru_cache(maxsize=16)
+def _try_sampling(model: ModelSection, *, portable: bool) -> str:
+    """Run a trial generation, with a KV cache and a chunked prefill of padded prompts. Return the error, or ""."""
+    stage = StageModel(replace(model, seq_len=1), portable=portable)
+    stage.load_weights(stage.initial_weights(0))
+    never = (model.vocab_size,)  # No token has this id, so sampling never stops early.
+    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, rewards=(Reward(kind="length"),))
+    try:
+        stage.sample([[1], [0, 1, 1, 0]], replace(_CONFIG, sampling=sampling), None)
+    except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
+        return f"{error!r:.150}"
+    return ""

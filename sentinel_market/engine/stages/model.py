@@ -1,0 +1,469 @@
+"""A `transformers` and `peft` model over the memory-mapped base weights: all layers, or one pipeline stage."""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import save_on_cpu
+from transformers.modeling_outputs import BaseModelOutputWithPastAndCrossAttentions
+
+from sentinel_market.engine.compute.portable import portable_arithmetic
+from sentinel_market.engine.config.spec import ModelSection, Precision
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import position_ids, token_ids
+from sentinel_market.engine.layers.attention import use_own_attention
+from sentinel_market.engine.layers.base_weights.layers import decode_on_use, split_head, use_exact_products
+from sentinel_market.engine.layers.base_weights.loading import load_frozen, scale_names
+from sentinel_market.engine.layers.experts import run_experts_in_order
+from sentinel_market.engine.layers.layer_runner import LayerRunner
+from sentinel_market.engine.layers.sampling import sample_tokens
+from sentinel_market.engine.layers.tokens import use_token_rows
+from sentinel_market.engine.models.adapters import TOKEN_ROWS
+from sentinel_market.engine.models.architecture import get_layers, get_meta_model
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.layout import (
+    get_parameter_specs,
+    get_stage_parameters,
+    join_parameters,
+    stage_layers,
+)
+from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
+from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.completions import Completions, LiveEpisodes
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.precision import autocast
+
+
+class StageModel(nn.Module, Stage):
+    """An in-process `Stage`.
+
+    It runs the forward pass of `transformers` and skips the layers of other stages. It stays in evaluation mode,
+    because a step with dropout could not be replayed.
+
+    Args:
+        section: The model of the spec. Its base model must be on this machine.
+        checkpoint_activations: Whether to use activation checkpointing on each layer. It changes no bit.
+        precision: With bf16, a GPU holds the frozen linear layers in that type. Otherwise they keep their stored type.
+        portable: Compute with `compute.portable`, which gives the same bits on every machine.
+        max_kept: How many autograd graphs a pipeline stage keeps until their backward passes. Any further forward pass
+            is recomputed, which changes no bit. With `checkpoint_activations`, a GPU offloads the graphs to the host.
+        layer_runner: Compiles the layers, or exempts some from activation checkpointing.
+
+    Attributes:
+        trained_parameters: The parameters of `specs`, in the same order.
+        is_reference: Whether the model is inside `as_reference`.
+
+    Raises:
+        ConfigError: The base model is missing.
+    """
+
+    _steps_on_host = False
+    """Whether local steps keep their state on the host, so that other passes need not displace paused steps."""
+
+    def __init__(
+        self,
+        section: ModelSection,
+        stage: int = 0,
+        num_stages: int = 1,
+        *,
+        device: str = "cpu",
+        checkpoint_activations: bool = False,
+        precision: Precision = "fp32",
+        portable: bool = False,
+        max_kept: int = 0,
+        layer_runner: LayerRunner | None = None,
+    ) -> None:
+        nn.Module.__init__(self)
+        Stage.__init__(self, section, stage, num_stages, get_parameter_specs(section, stage, num_stages))
+        self.device = torch.device(device)
+        self.portable = portable
+        self.max_kept = max_kept
+        self._keeps_on_host = checkpoint_activations and self.device.type == "cuda"
+        # One entry per forward pass that awaits its backward pass: (inputs, result), or None if the graph was dropped.
+        self._pending: deque[tuple[Microbatch, Tensor] | None] = deque()
+        self._reference: list[Tensor] | None = None
+        self._inner_optimizer: InnerOptimizer | None = None
+        self._paused_optimizer: InnerOptimizer | None = None
+        # Each output of a tied embedding that awaits its backward pass, and the leaf that gets the output's gradient.
+        self._deferred: list[tuple[Tensor, Tensor]] = []
+        self._gradient_device = torch.device("cpu")
+        self.is_reference = False
+        self._own_layers = stage_layers(section, stage, num_stages)
+        self.transformer = self._build_transformer(precision)
+        decode_on_use(self.transformer)
+        if portable:
+            use_exact_products(self.transformer)
+        elif torch.backends.mps.is_built() and self.device.type != "cpu":
+            split_head(self.transformer)
+        use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
+        run_experts_in_order(self.transformer)
+        use_token_rows(self.transformer, section.trainable_tokens, self.device)
+        self.to(self.device)
+        self.eval()
+        self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
+        self._trained = dict(zip(self.specs, self.trained_parameters, strict=True))
+        self._weights = self._trained  # A subclass may hold the weights elsewhere.
+        runner = layer_runner or LayerRunner()
+        for layers_after, index in enumerate(reversed(self._own_layers)):
+            layer = get_layers(self.transformer)[index]
+            if runner.is_compiled:
+                layer.forward = partial(runner.run_compiled, layer.forward)
+            if checkpoint_activations:
+                layer.forward = partial(runner.run_checkpointed, layers_after, layer.forward)
+
+    def _build_transformer(self, precision: Precision) -> Any:
+        """Copy the meta model, with real parameters and without the parts of other stages."""
+        template = get_meta_model(self.section)
+        own_names = get_stage_parameters(self.section, self.stage, self.num_stages)
+        trained_names = {spec.name for spec in self.specs}
+
+        replacements: dict[int, Any] = {}
+        for name, parameter in template.named_parameters():
+            if name in trained_names:
+                value = self._make_trained(parameter.shape)
+            elif name in own_names:
+                value = self._load_frozen(name, precision).to(self.device)
+            else:
+                value = torch.zeros((), device=self.device).expand(parameter.shape)  # These zeros take no memory.
+            replacements[id(parameter)] = nn.Parameter(value, requires_grad=name in trained_names)
+        for index, layer in enumerate(get_layers(template)):
+            if index not in self._own_layers:
+                replacements[id(layer)] = _Skipped()
+        # As the memo of `deepcopy`, `replacements` puts each value in place of the object with that id.
+        transformer = copy.deepcopy(template, replacements)
+        for name in scale_names(self.section, own_names):
+            module, _, attribute = name.rpartition(".")
+            scales = nn.Parameter(self._load_frozen(name, precision).to(self.device), requires_grad=False)
+            transformer.get_submodule(module).register_parameter(attribute, scales)
+        return transformer
+
+    def _make_trained(self, shape: torch.Size) -> Tensor:
+        """Return the value of a trained parameter before the first `load_weights`."""
+        return torch.zeros(shape, device=self.device)
+
+    def _load_frozen(self, name: str, precision: Precision) -> Tensor:
+        """Return a frozen parameter on the CPU. A matrix that needs no cast stays memory-mapped."""
+        return load_frozen(self.section, name, device=self.device, precision=precision)
+
+    def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
+        """Return the activation: fp32, shape [B, T, D]. All three tensors are on the model's device.
+
+        The activation of the last stage is the input of `compute_logits`.
+
+        Args:
+            tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
+                Every stage needs these marks.
+            activation: fp32, shape [B, T, D], from the previous stage. The first stage gets None.
+        """
+        layers = get_layers(self.transformer)
+        inputs = {"input_ids": token_ids(tokens)} if activation is None else {"inputs_embeds": activation.detach()}
+        # transformers keeps attention inside each document, which it finds where the positions restart at 0.
+        positions = position_ids(starts=tokens < 0)
+        outputs: list[Tensor] = []
+        # A stage begins and ends between two layers, whatever a family computes before its first and after its last.
+        # So one hook feeds `activation` into the skipped layer before the stage, and another captures the input of the
+        # skipped layer after it.
+        with ExitStack() as hooks:
+            if activation is not None:
+                layer_before = layers[self._own_layers.start - 1]
+                # Autocast shares one cast among the uses of a leaf tensor, which changes how its gradient is rounded.
+                # FSDP2 never passes a leaf to a layer, so a single device must not either.
+                hooks.enter_context(layer_before.register_forward_pre_hook(lambda *_: (activation.clone(),)))
+            if not self.is_last:
+                layer_after = layers[self._own_layers.stop]
+                hooks.enter_context(layer_after.register_forward_pre_hook(lambda _, args: outputs.append(args[0])))
+            result = self.transformer.base_model(**inputs, position_ids=positions, use_cache=False)
+        output: Tensor = result.last_hidden_state if self.is_last else outputs[0]
+        return output.float()
+
+    def compute_logits(self, activation: Tensor) -> Tensor:
+        """Return the logits [n, V] of n activations (fp32, shape [n, D]). Under autocast the logits have 16 bits."""
+        # The family's own forward pass runs without its body, because some families scale or cap their logits.
+        head = copy.copy(self.transformer)
+        head._modules = self.transformer._modules | {self.transformer.base_model_prefix: _EmptyBody()}
+        logits: Tensor = head.forward(inputs_embeds=activation.unsqueeze(0)).logits.squeeze(0)
+        return logits
+
+    @torch.no_grad()
+    def load_weights(self, weights: Tensor) -> None:
+        self.unload()
+        self._gradient_device = weights.device  # The gradient goes to the optimizer, which is where the weights are.
+        self._set_weights(weights)
+
+    def unload(self) -> None:
+        """Free all that the last computation has left."""
+        if not self._steps_on_host:
+            self.save_paused_steps()
+        self._clear_passes()
+        self._reference = self._inner_optimizer = None
+        self._weights = self._trained
+
+    def save_paused_steps(self) -> None:
+        """Move the state of paused local steps, if there are any, to the disk. Raises DiskError."""
+        if self._paused_optimizer is not None:
+            self._paused_optimizer.save_to_disk()
+
+    def _set_weights(self, weights: Tensor) -> None:
+        for spec, parameter in self._trained.items():
+            parameter.copy_(spec.view(weights))
+
+    def _clear_passes(self) -> None:
+        """Drop the gradients, and all that earlier passes have kept for their backward passes."""
+        self._pending.clear()
+        self._deferred.clear()
+        self.zero_grad()
+
+    def _arithmetic(self) -> AbstractContextManager[None]:
+        return portable_arithmetic() if self.portable else nullcontext()
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        self._backward_deferred()
+        optimizer = self._start_local_step(lr, config)
+        with self._arithmetic():
+            return optimizer.step_all_groups()
+
+    def _start_local_step(self, lr: float, config: TrainingConfig) -> InnerOptimizer:
+        if self._inner_optimizer is None:
+            self._inner_optimizer = InnerOptimizer(self._trained, config, self._weights)
+        self._inner_optimizer.start_step(lr)
+        return self._inner_optimizer
+
+    def _defer_tied_embedding(self, config: TrainingConfig) -> AbstractContextManager[object]:
+        """In local steps, leave the backward pass of a tied embedding to `_backward_deferred`.
+
+        The table's gradient then sums the head's parts of all microbatches first, as it must in a streamed stage.
+        """
+        embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
+        if config.local_steps == 1 or self.section.is_lora or embedding.weight is not head.weight:
+            return nullcontext()
+
+        def defer(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:
+            leaf = output.detach().requires_grad_()
+            self._deferred.append((output, leaf))
+            return leaf.clone()  # A layer must not get a leaf; see `forward`.
+
+        hook: AbstractContextManager[object] = embedding.register_forward_hook(defer)
+        return hook
+
+    def _backward_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        with self._arithmetic():
+            for output, leaf in deferred:
+                torch.autograd.backward(output, leaf.grad)
+
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        part = self.layer_slice(layer)
+        gradient = torch.zeros(part.stop - part.start)
+        if len(gradient):
+            self._backward_to_layer(batch, layer, config)
+        for spec, parameter in self._trained.items():
+            if spec.layer == layer and parameter.grad is not None:
+                spec._replace(offset=spec.offset - part.start).view(gradient).copy_(parameter.grad)
+        self._clear_passes()
+        return gradient
+
+    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:
+        """Run a batch, and accumulate the gradient of at least this layer."""
+        parameters = [parameter for spec, parameter in self._trained.items() if spec.layer == layer]
+        for microbatch in batch.microbatches:
+            with self._arithmetic(), torch.enable_grad():
+                with autocast(self.device, config.precision):
+                    losses = self._compute_result(self._prepare(microbatch, None)[0], config)
+                torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
+
+    def pause_local_steps(self) -> None:
+        self._paused_optimizer = self._inner_optimizer
+
+    def resume_local_steps(self) -> None:
+        # A restarted process has lost them. Going on from other weights would make an honest update look false.
+        if self._paused_optimizer is None:
+            raise RuntimeError("no local steps are paused")
+        self._inner_optimizer = self._paused_optimizer
+        self._paused_optimizer = None
+        self._weights = self._inner_optimizer.weights
+        self._clear_passes()
+        self._inner_optimizer.restore()
+
+    def read_weights(self) -> Tensor:
+        return join_parameters(self._weights[spec] for spec in self.specs)
+
+    def sample(
+        self,
+        prompts: Sequence[Sequence[int]],
+        config: TrainingConfig,
+        index: int | None,
+        claimed: Completions | None = None,
+        live: LiveEpisodes | None = None,
+        limits: Sequence[int] = (),
+    ) -> tuple[Tensor, Tensor]:
+        return sample_tokens(self, prompts, config, index, claimed, live, limits)
+
+    def load_reference(self, weights: Tensor) -> None:
+        self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]
+
+    @contextmanager
+    def as_reference(self) -> Iterator[None]:
+        """Compute as the reference model, without gradients. It has the adapter of `load_reference`, or no adapter."""
+        self._toggle_reference()
+        try:
+            with torch.no_grad():
+                yield
+        finally:
+            self._toggle_reference()
+
+    def _toggle_reference(self) -> None:
+        self.is_reference = not self.is_reference
+        if self._reference is None:
+            # The public switch of `peft` would change `requires_grad`, on which sharding relies.
+            layers: list[Any] = [module for module in self.modules() if _has_adapter(module)]
+            for layer in layers:
+                layer._disable_adapters = self.is_reference
+            return
+        for index, parameter in enumerate(self.trained_parameters):
+            parameter.data, self._reference[index] = self._reference[index], parameter.data
+        torch.clear_autocast_cache()  # The cache still has 16-bit copies of the weights that were swapped out.
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        return [self.run_microbatch(microbatch, config, num_targets) for microbatch in microbatches]
+
+    def run_microbatch(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None
+    ) -> MicrobatchOutput:
+        """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
+        with self._arithmetic():
+            is_forward_only = not self.is_last and microbatch.output_gradient is None
+            if is_forward_only and num_targets is not None and self.max_kept:
+                return self._run_forward_and_keep(microbatch, config, num_targets)
+            if microbatch.output_gradient is not None and self._pending:
+                kept = self._pending.popleft()
+                if kept is not None:  # Otherwise there was no room for the graph, and the forward pass runs again.
+                    inputs, result = kept
+                    torch.autograd.backward(result, self._copy_input(microbatch.output_gradient))
+                    return self._make_output(inputs, result)
+
+            inputs, start_gradient = self._prepare(microbatch, num_targets)
+            deferring = nullcontext() if num_targets is None else self._defer_tied_embedding(config)
+            # A training pass always builds its graph, because torch may choose other kernels without one.
+            with torch.set_grad_enabled(num_targets is not None), autocast(self.device, config.precision), deferring:
+                result = self._compute_result(inputs, config)
+            if start_gradient is not None:
+                torch.autograd.backward(result, start_gradient.expand_as(result))
+        return self._make_output(inputs, result)
+
+    @contextmanager
+    def undo_on_failure(self) -> Iterator[None]:
+        """Add the gradient of one microbatch to the step's gradient only if its passes succeed. No bit changes."""
+        totals = [parameter.grad for parameter in self.trained_parameters]
+        num_deferred = len(self._deferred)
+        self.zero_grad()
+        try:
+            yield
+        except BaseException:
+            self.zero_grad()
+            del self._deferred[num_deferred:]
+            raise
+        finally:
+            for parameter, total in zip(self.trained_parameters, totals, strict=True):
+                if total is not None:
+                    parameter.grad = total if parameter.grad is None else total.add_(parameter.grad)
+
+    def _run_forward_and_keep(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int
+    ) -> MicrobatchOutput:
+        """Run a forward pass, and keep its graph for the backward pass if there is room."""
+        has_room = sum(kept is not None for kept in self._pending) < self.max_kept
+        inputs, _ = self._prepare(microbatch, num_targets)
+        saving = save_on_cpu(pin_memory=True) if has_room and self._keeps_on_host else nullcontext()
+        with torch.enable_grad(), autocast(self.device, config.precision), saving:
+            result = self._compute_result(inputs, config)
+        self._pending.append((inputs, result) if has_room else None)
+        return self._make_output(inputs, result)
+
+    def _prepare(self, microbatch: Microbatch, num_targets: int | None) -> tuple[Microbatch, Tensor | None]:
+        """Return the inputs on the device, and the gradient with which the backward pass starts, if there is one."""
+        start_gradient = None
+        if num_targets is not None and self.is_last:
+            start_gradient = torch.tensor(1 / num_targets, device=self.device)  # The loss is the mean over the step.
+        elif num_targets is not None and microbatch.output_gradient is not None:
+            start_gradient = self._copy_input(microbatch.output_gradient)
+        activation = None
+        if microbatch.activation is not None:
+            activation = self._copy_input(microbatch.activation).requires_grad_(num_targets is not None)
+        tokens = microbatch.tokens.to(self.device)
+        return replace(microbatch, tokens=tokens, activation=activation, output_gradient=None), start_gradient
+
+    def _compute_result(self, inputs: Microbatch, config: TrainingConfig) -> Tensor:
+        """Return the losses [n] of the last stage, or the activation [B, T, D] of an earlier stage."""
+        if self.is_last:
+            return TRAINING_OBJECTIVES[config.objective].compute_losses(self, inputs, config)
+        activation: Tensor = self(inputs.tokens, inputs.activation)
+        return activation
+
+    def _make_output(self, inputs: Microbatch, result: Tensor) -> MicrobatchOutput:
+        input_gradient = None
+        if inputs.activation is not None and inputs.activation.grad is not None:
+            input_gradient = inputs.activation.grad.cpu()
+        if self.is_last:
+            return MicrobatchOutput(losses=result.detach().cpu(), input_gradient=input_gradient)
+        return MicrobatchOutput(activation=result.detach().cpu(), input_gradient=input_gradient)
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        gradient = super().compute_gradient(config)
+        self.zero_grad()  # This makes room for the optimizer's step.
+        return gradient
+
+    def accumulated_gradient(self) -> Tensor:
+        self._backward_deferred()
+        return self._flatten_gradients().to(self._gradient_device)
+
+    def _flatten_gradients(self) -> Tensor:
+        """Return the parameters' gradients as one vector [N] on the device. Adding them to +0 turns -0 into +0."""
+        flat = torch.zeros(self.size, device=self.device)
+        for spec, parameter in self._trained.items():
+            if parameter.grad is not None:
+                spec.view(flat).add_(parameter.grad)
+        return flat
+
+    def _copy_input(self, tensor: Tensor) -> Tensor:
+        """Copy a tensor to fresh memory on the device, because strides and alignment can change a kernel's rounding."""
+        return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
+
+
+def _has_adapter(module: nn.Module) -> bool:
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    return isinstance(module, BaseTunerLayer) or hasattr(module, TOKEN_ROWS)
+
+
+class _Skipped(nn.Module):
+    """An identity module in place of another stage's layer."""
+
+    def forward(self, hidden_states: Tensor, *_args: object, **_kwargs: object) -> Tensor:
+        return hidden_states
+
+
+class _EmptyBody(nn.Module):
+    """An identity module in place of the decoder, so that only the LM head runs."""
+
+    def forward(self, *_args: object, inputs_embeds: Any, **_kwargs: object) -> object:
+        return _BodyOutput(last_hidden_state=inputs_embeds)
+
+
+@dataclass
+class _BodyOutput(BaseModelOutputWithPastAndCrossAttentions):
+    """The union of the output fields that any family's LM head reads."""
+
+    router_logits: None = None
+    shared_kv_states: None = None

@@ -1,0 +1,197 @@
+"""Derive the training config, the corpus and the batches from a `TrainSpec`.
+
+Training and replay both call these functions, so they use the same settings and the same batch for each step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import fields, replace
+
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from sentinel_market.engine.config.rewards import TrainerState
+from sentinel_market.engine.config.spec import TrainSpec, shard_rows
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.corpus.shards import Fetch, make_shard_reader, open_local_shards
+from sentinel_market.engine.models.layout import flat_size
+from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets, order_rows
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob
+
+
+def training_config(spec: TrainSpec) -> TrainingConfig:
+    """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
+    settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
+    return TrainingConfig(
+        **settings,
+        seed=spec.seed,
+        replicas=spec.parallelism.replicas,
+        steps_before=spec.start.steps,
+        earliest_decay=spec.start.earliest_decay,
+    )
+
+
+def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corpus:
+    """Parse the run's corpus, and validate it against the spec. A shard is checked only when it is read.
+
+    Args:
+        fetch: The source of the shards. By default it reads the shards that this machine has prepared.
+
+    Raises:
+        ConfigError: The bytes are not the data that the spec describes.
+    """
+    if blake3(data).hexdigest() != spec.data.digest:
+        raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
+    seq_len, vocab_size = spec.model.seq_len, spec.model.vocab_size
+    corpus = Corpus.from_bytes(bytes(data), seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
+    problem = TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec)
+    if problem:
+        raise ConfigError(f"the run's data {problem}; prepare it again")
+    if spec.training.eval_sequences and not len(corpus.validation):
+        raise ConfigError("it asks for a validation loss, and its data has no validation set")
+    if not corpus.shards:
+        return corpus
+    read_shard = make_shard_reader(fetch or open_local_shards(corpus), seq_len=seq_len, vocab_size=vocab_size)
+    return replace(corpus, read_shard=read_shard)
+
+
+def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
+    """Raise ConfigError if the data has a reference adapter that does not fit the spec. This builds the meta model."""
+    weights = corpus.reference_adapter
+    if weights is None:
+        return
+    if not spec.training.uses_reference_model:
+        raise ConfigError(f"its data has a reference adapter, and the objective {spec.training.objective} uses none")
+    size = flat_size(spec.model, 0, 1)
+    if weights.dtype != torch.float32 or weights.shape != (size,) or not weights.isfinite().all():
+        raise ConfigError(f"its reference adapter is not {size} finite numbers in fp32")
+
+
+def train_batch(
+    spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, *, steps: int | None = None, position: int | None = None
+) -> Batch:
+    """Return the batch of a replica's update, after it has read `cursor` batches of this run.
+
+    Args:
+        steps: Take at most this many local steps. An update never exceeds `local_steps`, or the replica's share.
+        position: See `LocalSteps`. The default holds if all replicas have taken the same number of steps.
+
+    Raises:
+        ShardError: A shard with its rows is missing or malformed.
+    """
+    config = training_config(spec)
+    if position is None or not spec.is_swarm:  # A single replica's rounds do not affect its steps.
+        position = cursor * config.replicas
+    if config.local_steps == 1:
+        index = cursor * config.replicas + replica
+        part, rows = corpus.load(_list_rows(spec, corpus, [index]))
+        objective = TRAINING_OBJECTIVES[config.objective]
+        index += _first_batch(spec)
+        batch = objective.make_batch(corpus, part, rows, index=index, config=config)
+        seeds = (_derive_seed(f"{spec.seed}/{index}/{group}") for group in range(len(rows)))
+        return _with_episode_inputs(batch, spec, seeds, position=position)
+
+    indices = spec.remaining_batches(replica, cursor)[: config.local_steps][:steps]
+    part, rows = corpus.load(_list_rows(spec, corpus, indices))
+    tokens, targets = part.take(rows)
+    return Batch((), 0, local_steps=LocalSteps(tokens.int(), targets.int(), position, len(indices)))
+
+
+def read_replica_row(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, index: int) -> tuple[Tensor, Tensor]:
+    """Return `LocalSteps.read_row` of the update at a cursor, without loading all its steps. Raises ShardError."""
+    step, row = divmod(index, spec.training.batch_size)
+    steps = train_batch(spec, corpus, replica, cursor + step, steps=1).local_steps
+    assert steps is not None
+    return steps.read_row(row)
+
+
+def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
+    """Return the shards that the batches of an update read, in the order in which they are first needed."""
+    return _find_shards(corpus, _list_rows(spec, corpus, batches)) if corpus.shards else []
+
+
+def list_remaining_shards(spec: TrainSpec, corpus: Corpus, cursor: int) -> list[str]:
+    """Return the shards that the run needs once all replicas have read `cursor` batches, the earliest first."""
+    size = spec.training.rows_per_step
+    num_read = (cursor - cursor % _count_adjacent_batches(spec)) * spec.parallelism.replicas
+    first = _first_batch(spec)
+    # Two epochs' worth of positions include a whole epoch, and so every shard. A shard's positions are consecutive,
+    # so looking at one position per shard, and at the last position, misses no shard.
+    positions = range((first + num_read) * size, (first + spec.training.steps) * size)[: 2 * corpus.num_rows]
+    samples = [*positions[:: shard_rows(corpus.seq_len)], *positions[-1:]]
+    return _find_shards(corpus, _order_rows(spec, corpus, samples))
+
+
+def validation_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None), *, position: int = 0) -> Batch:
+    """Return the sequences on which the validation loss is measured, or a part of them.
+
+    Each row's number is the seed of its environment, so that all checkpoints get the same tasks.
+
+    Args:
+        position: The steps of this run before the evaluation.
+    """
+    rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
+    config = training_config(spec)
+    batch = TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+    if corpus.validation_sources is not None:
+        counts = [count_targets(corpus.validation.targets[row : row + 1], config.objective) for row in rows]
+        sources = corpus.validation_sources[rows]
+        batch = replace(batch, loss_sources=sources.repeat_interleave(torch.tensor(counts)))
+    return _with_episode_inputs(batch, spec, rows, position=position)
+
+
+def _with_episode_inputs(batch: Batch, spec: TrainSpec, seeds: Iterable[int], *, position: int) -> Batch:
+    """Add the seeds and the trainer's state to a batch of prompts. The steps of earlier runs count."""
+    if batch.prompts is None:
+        return batch
+    state = TrainerState(spec.start.steps + position, spec.start.steps + spec.training.steps)
+    return replace(batch, prompts=replace(batch.prompts, seeds=tuple(seeds), trainer_state=state))
+
+
+def _derive_seed(name: str) -> int:
+    return int.from_bytes(blake3(f"sentinel-market/environment/v1/{name}".encode()).digest(6))
+
+
+def _first_batch(spec: TrainSpec) -> int:
+    """Return the number of batches that the run skips, because the runs that it continues have read them."""
+    return spec.start.sequences // spec.training.batch_size
+
+
+def _count_adjacent_batches(spec: TrainSpec) -> int:
+    """Return how many of a replica's batches lie side by side in the data.
+
+    With local steps on sharded data, they fill whole shards. Otherwise several replicas would download each shard.
+    """
+    return shard_rows(spec.model.seq_len) if spec.data.shards and spec.training.local_steps > 1 else 1
+
+
+def _list_rows(spec: TrainSpec, corpus: Corpus, batches: Iterable[int]) -> list[int]:
+    """Return the rows of the data in these batches of the run."""
+    size, num_replicas = spec.training.rows_per_step, spec.parallelism.replicas
+    num_adjacent = _count_adjacent_batches(spec)
+    group_size = num_adjacent * num_replicas
+    positions: list[int] = []
+    for index in batches:
+        # The batches of a group are sorted by replica. An incomplete last group keeps its order, to stay in the run.
+        group, offset = divmod(index, group_size)
+        if group < spec.training.steps // group_size:
+            turn, replica = divmod(offset, num_replicas)
+            offset = replica * num_adjacent + turn
+        start = (_first_batch(spec) + group * group_size + offset) * size
+        positions += range(start, start + size)
+    return _order_rows(spec, corpus, positions)
+
+
+def _find_shards(corpus: Corpus, rows: Iterable[int]) -> list[str]:
+    indices = dict.fromkeys(row // shard_rows(corpus.seq_len) for row in rows)
+    return [corpus.shards[index] for index in indices if index < len(corpus.shards)]
+
+
+def _order_rows(spec: TrainSpec, corpus: Corpus, positions: Iterable[int]) -> list[int]:
+    size = shard_rows(corpus.seq_len)
+    return order_rows(positions, corpus.num_rows, spec.seed, num_shards=len(corpus.shards), shard_rows=size)

@@ -1,0 +1,87 @@
+"""The check of the loss after local steps, with which `merge.merge_round` leaves out harmful updates.
+
+A false pseudo-gradient can have an honest norm and still ruin the model. So the loss must not rise by more than
+`LOSS_FENCE` in a round. Within a compute class, the loss has the same bits on every machine.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.config.spec import loss_check_rows
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.values.batches import make_batch
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
+
+LOSS_FENCE: Final = 0.02
+"""The loss may rise by this many nats in a round, before any update is left out."""
+
+ReadRow = Callable[[int], tuple[Tensor, Tensor]]
+"""Returns the tokens and the targets of an update's row: int32, shape [T] each."""
+
+
+def make_loss_check(
+    model: Stage,
+    weights: Tensor,
+    updates: Sequence[tuple[int, ReadRow]],
+    *,
+    common_rows: Sequences,
+    seed: str,
+    config: TrainingConfig,
+) -> Callable[[Tensor], float]:
+    """Return a function that measures by how many nats the loss of new weights exceeds the loss of `weights`.
+
+    Half of the rows are drawn from the round's updates. A worker that is alone in a round can fit its lie to those few
+    rows. So the other half is drawn from `common_rows`, and a fall of the first half's loss does not count.
+
+    Args:
+        updates: For each update, the number of its steps, and the reader of its rows.
+    """
+    half = loss_check_rows(model.section.seq_len) // 2
+    drawn = _draw(seed, half, sum(steps for steps, _ in updates) * config.batch_size)
+    rows = []
+    start = 0
+    for steps, read_row in updates:
+        stop = start + steps * config.batch_size
+        rows += [read_row(row - start) for row in drawn if start <= row < stop]
+        start = stop
+    tokens, targets = zip(*rows, strict=True)
+    own_rows = Sequences(torch.stack(tokens), torch.stack(targets))
+    measure_own = partial(_measure_loss, model, config, own_rows, list(range(len(rows))))
+    measure_common = partial(_measure_loss, model, config, common_rows, _draw(f"{seed}/common", half, len(common_rows)))
+    own_before, common_before = measure_own(weights), measure_common(weights)
+    return lambda new: (max(0, measure_own(new) - own_before) + measure_common(new) - common_before) / 2
+
+
+def _measure_loss(
+    model: Stage, config: TrainingConfig, sequences: Sequences, rows: list[int], weights: Tensor
+) -> float:
+    """Return the mean loss of these rows in nats. NaN becomes Inf, which is below no limit."""
+    # A microbatch must fit in the memory that is planned for a step.
+    batch = make_batch(sequences, rows, min(config.microbatch_size, config.batch_size))
+    try:
+        loss = evaluate([model], [weights], batch, config=config).loss
+    except NonFiniteError:
+        return math.inf
+    assert loss is not None
+    return loss
+
+
+def random_integer(seed: str, index: int) -> int:
+    """Return the integer of 256 bits at this index of a seed's sequence."""
+    return int(digest_blob(f"{seed}/{index}".encode()), 16)
+
+
+def _draw(seed: str, count: int, num_rows: int) -> list[int]:
+    """Draw `count` of `num_rows` rows. A row that is drawn twice counts once."""
+    return sorted({random_integer(seed, index) % num_rows for index in range(count)})

@@ -1,0 +1,250 @@
+"""The merge of a swarm's updates, and the optimizer step that everybody takes with the result. Start at `merge_round`.
+
+With one local step, an update is a clipped gradient and the optimizer is AdamW: synchronous data parallelism. With
+more, an update is a *pseudo-gradient*: the weights before the local steps, minus those after them. The *outer
+optimizer* then applies their mean with Nesterov momentum, as in DiLoCo (Douillard et al.,
+https://arxiv.org/abs/2311.08105). Only the loss check depends on the compute class. N is the size of a stage.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from itertools import accumulate
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.compute.device import is_cpu
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
+from sentinel_market.engine.steps.stage import Stage, StageLayout
+from sentinel_market.engine.values.arrays import as_array, make_vector, map_chunks
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import QuantizedGradient, quantize_chunks, quantize_gradient
+from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors, is_finite
+
+OUTER_MOMENTUM: Final = 0.6
+"""The Nesterov momentum of the outer optimizer, whose learning rate is 1.
+
+With an inner optimizer that restarts each round, this learns better than DiLoCo's learning rate 0.7 and momentum 0.9.
+`lab.bench.learning` compares it with MuLoCo's settings.
+"""
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """One replica's part in the merge of a stage.
+
+    Attributes:
+        load: Returns the replica's update. The merge holds all updates at once, so a large one should be a map.
+        weight: Its weight in the mean: the targets of a gradient, or the local steps of a pseudo-gradient.
+        norm: The L2 norm of a pseudo-gradient. Gradients are clipped already, so they all count as 0.
+        limit: The bound on each element of a pseudo-gradient.
+        read_row: For a pseudo-gradient, a function like `LocalSteps.read_row` of its batch.
+    """
+
+    load: Callable[[], QuantizedGradient]
+    weight: int = 1
+    norm: float = 0.0
+    limit: float = math.inf
+    read_row: ReadRow | None = None
+
+    @classmethod
+    def for_batch(cls, batch: Batch, update: QuantizedGradient | None, config: TrainingConfig) -> Contribution:
+        """Return the contribution of a batch's complete update. Its two functions keep both in memory.
+
+        A gradient is weighted by its number of targets, so the mean is the gradient of the combined batch.
+        """
+        assert update is not None
+        steps = batch.local_steps
+        if steps is None:
+            return cls(lambda: update, max(1, batch.num_targets))
+        # An AdamW step moves a weight by about the learning rate at most. A Muon step rarely moves one further.
+        limit = math.fsum(steps.learning_rates(config))
+        return cls(lambda: update, steps.num_steps, update.norm, limit=limit, read_row=steps.read_row)
+
+
+@dataclass(frozen=True)
+class Merge:
+    """The result of a round in one stage.
+
+    Attributes:
+        update: The merged update, with which `apply_merged` gives `state`.
+        left_out: The indices of the contributions that count as zero. The first has raised the loss most.
+    """
+
+    update: QuantizedGradient
+    state: Checkpoint
+    left_out: Sequence[int] = ()
+
+
+def merge_round(
+    model: Stage,
+    checkpoint: Checkpoint,
+    contributions: Sequence[Contribution],
+    *,
+    config: TrainingConfig,
+    steps: range,
+    common_rows: Sequences | None,
+) -> Merge:
+    """Merge a stage's updates, in the order of their replicas, and take the optimizer step.
+
+    With local steps, this evaluates the model twice for the loss check. If the loss has risen, `_find_harmful` leaves
+    out updates. Among R updates, one harmful one takes about 2 log2(R) more evaluations, and any number at most 2 R.
+
+    Args:
+        steps: As in `apply_merged`.
+        common_rows: `Corpus.train`, the training rows that every machine has. With None, the loss is not checked.
+
+    Raises:
+        NonFiniteError: The mean or the state overflows.
+        DiskError: The disk is full or broken.
+    """
+    apply = partial(apply_merged, model, checkpoint, config=config, steps=steps)
+    update = merge_updates(contributions, config, model.size, device=checkpoint.weights.device)
+    state = apply(update)
+    if config.local_steps == 1 or common_rows is None:
+        return Merge(update, state)
+
+    # A cheat cannot fit its lie to the batch, because changing the lie changes the seed.
+    seed = digest_tensors(update.to_tensors())
+    own_rows = [(own.weight, own.read_row) for own in contributions if own.read_row]
+    measure = make_loss_check(model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config)
+    if measure(state.weights) < LOSS_FENCE:
+        return Merge(update, state)
+    del state, update
+
+    merge_some = partial(merge_updates, contributions, config, model.size)
+    order = sorted(range(len(contributions)), key=partial(random_integer, f"{seed}/order"))
+    left_out = _find_harmful(order, cache(lambda kept: measure(apply(merge_some(kept=kept)).weights)))
+    update = merge_some(kept=set(order).difference(left_out))
+    return Merge(update, apply(update), left_out)
+
+
+def _find_harmful(order: Sequence[int], measure: Callable[[frozenset[int]], float]) -> list[int]:
+    """Find the harmful updates by halving, and return `Merge.left_out`.
+
+    As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if the loss's rise
+    stays below the fence with them, or falls. They are tried in subsets, and a subset that fails is split in two.
+
+    Args:
+        measure: Returns the rise of the loss if only these updates are merged. It should cache its results.
+    """
+    kept: frozenset[int] = frozenset()  # The momentum moves the weights even without any update.
+    harms = {}
+    subsets = _halve(order)
+    while subsets:
+        subset = subsets.pop()
+        rise, new_rise = measure(kept), measure(kept.union(subset))
+        if new_rise < max(LOSS_FENCE, rise):
+            kept = kept.union(subset)
+        elif len(subset) == 1:
+            harms[subset[0]] = new_rise - rise
+        else:
+            subsets += _halve(subset)
+    return sorted(harms, key=lambda index: -harms[index])
+
+
+def _halve(subset: Sequence[int]) -> list[Sequence[int]]:
+    return [half for half in (subset[::2], subset[1::2]) if half]
+
+
+def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
+    """Return each update's share of the weights, reduced if its norm exceeds the weighted upper median of the norms."""
+    by_norm = sorted(contributions, key=lambda contribution: contribution.norm)
+    cumulative_weights = list(accumulate(contribution.weight for contribution in by_norm))
+    total_weight = cumulative_weights[-1]
+    bound = by_norm[bisect_right(cumulative_weights, total_weight // 2)].norm
+    factors = []
+    for contribution in contributions:
+        scale = bound / contribution.norm if contribution.norm > bound else 1.0
+        factors.append(scale * contribution.weight / total_weight)
+    return factors
+
+
+def merge_updates(
+    contributions: Sequence[Contribution],
+    config: TrainingConfig,
+    size: int,
+    *,
+    kept: Collection[int] | None = None,
+    device: torch.device | str = "cpu",
+) -> QuantizedGradient:
+    """Return the mean of updates of `size` elements, in `config.merged_bits`. Pass them in the order of the replicas.
+
+    The host quantizes each chunk of the mean as soon as it is summed, so the whole mean never exists there.
+
+    Args:
+        kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
+            a lie would otherwise gain weight when others are left out.
+        device: The device of the updates, on which they are merged. It changes no bit.
+
+    Raises:
+        NonFiniteError: The sum overflows.
+    """
+    factors = compute_factors(contributions)
+    updates = {index: own.load() for index, own in enumerate(contributions) if kept is None or index in kept}
+
+    def sum_chunk(part: slice) -> Tensor:
+        total = as_array(torch.zeros(part.stop - part.start, device=device))
+        for index, update in updates.items():
+            values, limit = as_array(update.dequantize(part)), contributions[index].limit
+            if math.isfinite(limit):
+                values = values.clip(-limit, limit)
+            values *= factors[index]
+            total += values
+        return torch.as_tensor(total)
+
+    if is_cpu(str(device)):
+        return quantize_chunks(sum_chunk, size, config.merged_bits)
+    return quantize_gradient(torch.cat(map_chunks(sum_chunk, size, on_host=False)), config.merged_bits)
+
+
+def apply_merged(
+    model: StageLayout,
+    checkpoint: Checkpoint,
+    merged: QuantizedGradient,
+    *,
+    config: TrainingConfig,
+    steps: range,
+    in_place: bool = False,
+) -> Checkpoint:
+    """Return the state after a round. Without a swarm, `merged` is the gradient of a single step.
+
+    Args:
+        steps: The steps that the round covers, counted over all replicas.
+        in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
+            With local steps it never does, because a large state is a read-only map.
+
+    Raises:
+        NonFiniteError: The state overflows.
+    """
+    if config.local_steps == 1:
+        return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
+
+    # This is the step of the outer optimizer.
+    def step_momentum(part: slice) -> Tensor:
+        return torch.from_numpy(
+            checkpoint.first_moment[part].numpy() * OUTER_MOMENTUM + merged.dequantize(part).numpy()
+        )
+
+    def step_weights(part: slice) -> Tensor:
+        values = checkpoint.weights[part].numpy() - merged.dequantize(part).numpy()
+        # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
+        # A run of one round then gives the plain mean of the replicas.
+        if steps.stop < config.steps:
+            values -= momentum[part].numpy() * OUTER_MOMENTUM
+        return torch.from_numpy(values)
+
+    momentum = make_vector(step_momentum, merged.size)
+    weights = make_vector(step_weights, merged.size)
+    if not (is_finite(weights) and is_finite(momentum)):
+        raise NonFiniteError("the outer optimizer step gives NaN or Inf")
+    return Checkpoint(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=checkpoint.step + 1)

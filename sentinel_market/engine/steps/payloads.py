@@ -1,0 +1,150 @@
+"""Serialize the outputs of a step for other machines, as one safetensors blob per message.
+
+An update holds the step's quantized gradient. A tensor message holds what a stage passes to its neighbour for one
+microbatch: an activation, or the gradient of its input.
+
+The readers here bound the size and check the gradient. The caller must check the shapes of all other tensors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+
+from torch import Tensor
+
+from sentinel_market.engine.config.boundaries import boundary_bytes
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.engine.values.completions import Completions
+from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.engine.values.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob
+
+# The most tensors in a tensor message: an activation or an input gradient, and the losses.
+_MAX_OUTPUT_TENSORS = 2
+_STEP_LOSSES = "losses.steps"
+
+
+def encode_update(update: Update) -> Blob:
+    """Return the blob of an update: its gradient, with the losses of a last stage or with its completions."""
+    assert update.gradient is not None
+    tensors = update.gradient.to_tensors()
+    for index, output in enumerate(update.outputs):
+        if output.losses is not None:
+            tensors[f"losses.{index}"] = output.losses
+    if update.step_losses is not None:
+        tensors[_STEP_LOSSES] = update.step_losses
+    if update.completions is not None:
+        tensors |= with_prefix("completions", update.completions.to_tensors())
+    return save_tensors(tensors)
+
+
+def max_update_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the size limit of an update's blob."""
+    return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
+
+
+def decode_update(data: Blob, model: StageLayout, batch: Batch, *, config: TrainingConfig) -> Update:
+    """Read an untrusted update. Its outputs hold only the losses, because activations travel in blobs of their own.
+
+    Raises:
+        MalformedError: The data is not an update of this stage.
+    """
+    tensors = _load_update(data, model, config)
+    completions = _pop_completions(tensors, model, config)
+    indices = range(len(batch.microbatches))
+    outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
+    step_losses = tensors.pop(_STEP_LOSSES, None)
+    gradient = QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits)
+    return Update(outputs, gradient, completions, step_losses=step_losses)
+
+
+def decode_gradient(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+    """Read only the gradient of an untrusted update. Raises MalformedError."""
+    tensors = _load_update(data, model, config)
+    gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith(("losses.", "completions."))}
+    return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
+
+
+def encode_merged(merged: QuantizedGradient) -> Blob:
+    """Return the blob of a swarm's merged update.
+
+    The tensor names have a prefix, so that the blob differs from a worker's update even if only one worker delivered.
+    """
+    return save_tensors(with_prefix("merged", merged.to_tensors()))
+
+
+def decode_merged(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+    """Read an untrusted merged update. Raises MalformedError."""
+    tensors = pop_prefixed("merged", _load_update(data, model, merged_config(config)))
+    return QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.merged_bits)
+
+
+def merged_config(config: TrainingConfig) -> TrainingConfig:
+    """Return the settings with which `max_update_bytes` bounds a swarm's merged update."""
+    return replace(config, bits=config.merged_bits)
+
+
+def decode_completions(data: Blob, model: StageLayout, config: TrainingConfig) -> Completions | None:
+    """Read only the completions of an untrusted update, if the run samples. Raises MalformedError."""
+    return _pop_completions(_load_update(data, model, config), model, config)
+
+
+def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: TrainingConfig) -> Completions | None:
+    """Take the completions out of untrusted tensors, if the run samples. Raises MalformedError."""
+    if config.sampling is None:
+        return None
+    return Completions.from_tensors(pop_prefixed("completions", tensors), model.section, config)
+
+
+def save_output(output: MicrobatchOutput) -> Blob:
+    """Return the blob of a tensor message, from an encoded output."""
+    return save_tensors(present_tensors(output))
+
+
+def max_output_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the size limit of a tensor message's blob."""
+    return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, config))
+
+
+def load_output(data: Blob, model: StageLayout, config: TrainingConfig) -> MicrobatchOutput:
+    """Read the blob of an untrusted tensor message. The caller must check its codes.
+
+    Raises:
+        MalformedError: The data does not hold the outputs of a microbatch.
+    """
+    # A step has thousands of these blobs, so they are copied. Otherwise each large one would keep a file open.
+    tensors = load_tensors(
+        bytes(data), max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=_output_payload_bytes(model, config)
+    )
+    if not tensors.keys() <= {field.name for field in fields(MicrobatchOutput)}:
+        raise MalformedError("the tensors are not the outputs of a microbatch")
+    return MicrobatchOutput(**tensors)
+
+
+def _load_update(data: Blob, model: StageLayout, config: TrainingConfig) -> dict[str, Tensor]:
+    return load_tensors(
+        data, max_tensors=_max_update_tensors(config), max_payload_bytes=_update_payload_bytes(model, config)
+    )
+
+
+def _max_update_tensors(config: TrainingConfig) -> int:
+    """Count the gradient's codes and scales, and the losses of at most `batch_size` microbatches or the completions."""
+    return 2 + (config.batch_size if config.sampling is None else len(fields(Completions)))
+
+
+def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and losses or completions."""
+    gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
+    sequence_bytes = config.batch_size * config.published_bytes(model.section.seq_len)
+    return gradient_bytes + max(sequence_bytes, 4 * config.local_steps)  # Local steps publish one fp32 loss each.
+
+
+def _output_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the most bytes of an output's tensors: an activation, which is no smaller than a gradient, and losses."""
+    rows, length = min(config.microbatch_size, config.batch_size), model.section.seq_len
+    return boundary_bytes(config, (rows, length, model.section.dim), "forward") + 4 * rows * length

@@ -1,0 +1,241 @@
+"""The interface through which a step uses a pipeline stage, wherever that stage computes.
+
+`model.StageModel` implements it in this process, and a proxy may forward it to a child process.
+All tensors that cross it are on the CPU. The exception is a `StageModel` that gets its weights on a GPU: it returns
+the gradient there too, so that the optimizer can run on the GPU.
+Large initial weights, weights after local steps and pseudo-gradients are read-only maps of files (`utils.mapped`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.models.layout import ParameterSpec, embedding_and_head_names
+from sentinel_market.engine.models.tensor_names import published_shapes
+from sentinel_market.engine.steps.episodes import MakeResponder, NextParts, no_responder, play_episodes
+from sentinel_market.engine.values.arrays import make_vector
+from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.codecs.gradients import MAX_ELEMENT
+from sentinel_market.engine.values.completions import (
+    GIVEN,
+    PADDING,
+    Completions,
+    Episode,
+    LiveEpisodes,
+    Prompts,
+    count_positions_left,
+    join_parts,
+    pad_rows,
+    unpad_rows,
+)
+from sentinel_market.engine.values.gradient import MicrobatchOutput, clip_gradient, present_tensors
+from sentinel_market.engine.values.tensors import NonFiniteError, is_finite
+
+
+class StageLayout:
+    """The trained parameters of a stage. That is all that the optimizer needs, so it holds no base model.
+
+    Trained weights and gradients are flat vectors, in which each parameter starts a new block of the quantizer.
+
+    Attributes:
+        specs: The name, shape and offset of each trained parameter.
+        size: N, the length of the flat vectors.
+    """
+
+    def __init__(self, section: ModelSection, stage: int, num_stages: int, specs: Sequence[ParameterSpec]) -> None:
+        self.section = section
+        self.stage = stage
+        self.num_stages = num_stages
+        self.is_first = stage == 0
+        self.is_last = stage == num_stages - 1
+        self.specs = tuple(specs)
+        self.size = specs[-1].stop
+
+    @cached_property
+    def decay_mask(self) -> Tensor:
+        """bool, shape [N]. It is true where weight decay applies."""
+        mask = torch.zeros(self.size, dtype=torch.bool)
+        for spec in self.specs:
+            spec.view(mask).fill_(spec.decay)
+        return mask
+
+    def layer_slice(self, layer: int) -> slice:
+        """Return the part of a flat vector that a decoder layer occupies. It is empty if the layer is not trained."""
+        specs = [spec for spec in self.specs if spec.layer == layer]
+        return slice(specs[0].offset, specs[-1].stop) if specs else slice(0, 0)
+
+    def initial_weights(self, seed: int) -> Tensor:
+        """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
+        return make_initial_weights(self.section, self.stage, self.num_stages, seed)
+
+    def locate_head(self) -> ParameterSpec | str:
+        """Return the last stage's LM head [V, D]: its spec if it is trained, and otherwise its name in the store."""
+        _, head = embedding_and_head_names(self.section)
+        for spec in self.specs:
+            if spec.name == head:
+                return spec
+        [stored_name] = published_shapes(self.section, head)
+        return stored_name
+
+
+class Stage(StageLayout, ABC):
+    """A range of consecutive layers, which is the whole model by default. One thread at a time may use it.
+
+    Attributes:
+        parallel_microbatches: How many microbatches `compute_outputs` should get at once.
+    """
+
+    grad_norm = 0.0
+    """The norm of the gradient before clipping, in the newest call of `compute_gradient`."""
+
+    parallel_microbatches = 1
+
+    def compute_outputs(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Run microbatches forward and backward, and accumulate the gradient of the weights.
+
+        A stage before the last runs only forward while the microbatches lack their output gradients. The caller
+        may pass them again with gradients, in the same order and groups. The stage then reuses the graphs that it kept.
+
+        Args:
+            num_targets: The number of losses (target tokens or preference pairs) in the whole step. With None only the
+                forward pass runs.
+
+        Raises:
+            NonFiniteError: An output contains NaN or Inf.
+        """
+        outputs = self.run_microbatches(microbatches, config, num_targets)
+        if not all(is_finite(tensor) for output in outputs for tensor in present_tensors(output).values()):
+            raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
+        return outputs
+
+    def compute_completions(
+        self,
+        prompts: Prompts,
+        config: TrainingConfig,
+        *,
+        make_responder: MakeResponder = no_responder,
+        greedy: bool = False,
+    ) -> Completions:
+        """Sample a group of completions for each prompt, or with `greedy` the likeliest one, and grade them.
+
+        Raises:
+            NonFiniteError: A probability is NaN or Inf.
+            RewardError: A reward or the environment has failed.
+        """
+        sampling = config.sampling
+        assert sampling is not None
+        group_size = 1 if greedy else sampling.group_size
+        probabilities = torch.full((len(prompts.tokens) * group_size, sampling.max_tokens), GIVEN)
+        started: dict[int, Episode] = {}  # All episodes take the first turn, and then grow in place.
+
+        def take_turns(live: LiveEpisodes) -> NextParts:
+            started.update(live)
+            limits = count_positions_left(list(started.values()), sampling)
+            index = None if greedy else prompts.index
+            turn_tokens, turn_probabilities = self.sample(prompts.rows(), config, index, prompts.claimed, live, limits)
+            if not is_finite(turn_probabilities):
+                raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
+            turns = dict(zip(live, unpad_rows(turn_tokens), strict=True))
+            for (row, turn), values in zip(turns.items(), turn_probabilities, strict=True):
+                start = len(join_parts(live[row]))
+                probabilities[row, start : start + len(turn)] = values[: len(turn)]
+            return turns
+
+        responder = make_responder(prompts, sampling, group_size)
+        episodes = play_episodes(take_turns, responder, sampling)
+        tokens = pad_rows(list(map(join_parts, episodes)), length=sampling.max_tokens)
+        return Completions(tokens, probabilities.masked_fill(tokens == PADDING, 0), responder.score(episodes))
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        """Return the accumulated gradient, clipped: fp32, shape [N]. Call it once a step. Raises NonFiniteError."""
+        gradient, self.grad_norm = clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
+        return gradient
+
+    def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+        """Return `weights`, from before the local steps, minus the current weights: fp32, shape [N].
+
+        An element that is too large to quantize is clamped. The merge clamps every element far more tightly.
+        """
+        before, after = weights.numpy(), self.read_weights().numpy()
+        return make_vector(
+            lambda part: torch.from_numpy((before[part] - after[part]).clip(-MAX_ELEMENT, MAX_ELEMENT)), self.size
+        )
+
+    @abstractmethod
+    def load_weights(self, weights: Tensor) -> None:
+        """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this.
+
+        The stage never writes to the vector. A streamed stage goes on reading it, so it must not change meanwhile.
+        """
+
+    @abstractmethod
+    def load_reference(self, weights: Tensor) -> None:
+        """Give the reference model these trained weights (fp32, shape [N]) until the next `load_weights`."""
+
+    @abstractmethod
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Do the work of `compute_outputs`, without checking the outputs."""
+
+    @abstractmethod
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        """Take a step of the `InnerOptimizer`, which `load_weights` resets, and return the gradient's norm.
+
+        The stage must be the whole model, on one device. A streamed stage runs most of its backward pass only now.
+
+        Raises:
+            NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.
+        """
+
+    @abstractmethod
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        """Return the gradient of a batch's mean loss in one decoder layer: fp32, with the layout of `layer_slice`.
+
+        Call it after `load_weights`, any number of times. The stage must be the whole model, on one device.
+        The gradient is not clipped, may contain NaN or Inf, and need not have the same bits on another machine.
+        """
+
+    @abstractmethod
+    def pause_local_steps(self) -> None:
+        """Free the stage for other computations, right after a local step. This replaces any earlier pause.
+
+        Nothing is copied until another computation needs the memory. The state of the steps then goes to the disk.
+        """
+
+    @abstractmethod
+    def resume_local_steps(self) -> None:
+        """Return to the paused local steps, which go on with the same bits as without a pause. Fails without any."""
+
+    @abstractmethod
+    def read_weights(self) -> Tensor:
+        """Return the trained weights after the local steps so far: fp32, shape [N]."""
+
+    @abstractmethod
+    def sample(
+        self,
+        prompts: Sequence[Sequence[int]],
+        config: TrainingConfig,
+        index: int | None,
+        claimed: Completions | None = None,
+        live: LiveEpisodes | None = None,
+        limits: Sequence[int] = (),
+    ) -> tuple[Tensor, Tensor]:
+        """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
+
+    @abstractmethod
+    def accumulated_gradient(self) -> Tensor:
+        """Return the sum of the microbatches' gradients since `load_weights`: fp32, shape [N].
+
+        The sum starts at +0 and follows the order of the microbatches, regardless of the number of devices.
+        """

@@ -1,0 +1,327 @@
+"""One training step from top to bottom, and the evaluation on validation data.
+
+A step is `compute_update` followed by the optimizer. The optimizer applies the quantized gradient, so everybody who
+reads the update reaches the same state. A replay calls `compute_update` too, and so runs the same operations.
+The batches and outputs of these functions hold the tensors between pipeline stages as codes; see `codecs.boundaries`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.episodes import MakeResponder, no_responder
+from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.steps.objectives.grpo import compute_greedy_rewards
+from sentinel_market.engine.steps.pipeline import (
+    PipelineLink,
+    decode_inputs,
+    encode_output,
+    group_microbatches,
+    run_schedule,
+)
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Batch, LocalSteps
+from sentinel_market.engine.values.codecs.gradients import (
+    QuantizedGradient,
+    digest_block_sums,
+    quantize_chunks,
+    quantize_gradient,
+)
+from sentinel_market.engine.values.completions import Completions
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+
+StepCallback = Callable[[float], bool | None]
+"""A function that gets the loss after each local step. It returns True to end the update, or raises to cancel it."""
+
+
+@dataclass(frozen=True)
+class Update:
+    """The result of a step: the outputs of each microbatch, and the quantized gradient.
+
+    Attributes:
+        outputs: The outputs of each microbatch. A step that samples has none, and neither do local steps.
+        gradient: After local steps, this is the pseudo-gradient. It is None if a pipeline stage has sent
+            outputs, but has not completed its step.
+        completions: The completions of a step that samples.
+        grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
+        step_losses: The mean loss of each of n local steps: fp32, shape [n].
+        secret: A digest of the gradient before quantization. Only a machine that has computed the whole step knows it,
+            so it must never be sent or logged. It is None unless it was asked for, and for a gradient of zeros.
+    """
+
+    outputs: tuple[MicrobatchOutput, ...]
+    gradient: QuantizedGradient | None
+    completions: Completions | None = None
+    grad_norm: float = 0.0
+    step_losses: Tensor | None = None
+    secret: bytes | None = field(default=None, repr=False)
+
+    @property
+    def num_steps(self) -> int:
+        """The number of local steps, or 1 without them."""
+        return 1 if self.step_losses is None else len(self.step_losses)
+
+
+@dataclass(frozen=True)
+class ValidationMetrics:
+    """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
+
+    An objective that samples has only the mean reward, which is None if the rewards skip every completion.
+    """
+
+    loss: float | None = None
+    accuracy: float | None = None
+    reward: float | None = None
+    source_losses: tuple[float | None, ...] = ()
+
+
+def compute_update(
+    model: Stage,
+    weights: Tensor,
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    link: PipelineLink | None = None,
+    make_responder: MakeResponder = no_responder,
+    after_local_step: StepCallback = lambda _: None,
+    with_secret: bool = False,
+) -> Update:
+    """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
+
+    Args:
+        weights: fp32, shape [N].
+        link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
+        make_responder: The source of a sampling step's replies and scores.
+        after_local_step: If it ends the update after n steps, the result has the bits of `batch.take_steps(n)`.
+        with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
+
+    Raises:
+        NonFiniteError: An output or the gradient contains NaN or Inf.
+        RewardError: A reward or the environment has failed.
+    """
+    _load(model, weights, batch)
+    if batch.local_steps is not None:
+        update = _run_local_steps(model, batch.local_steps, config, after_local_step)
+        gradient = model.compute_pseudo_gradient(weights)
+        quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
+    else:
+        batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, make_responder)
+        outputs = _run_loaded(model, batch, config, link)
+        gradient = model.compute_gradient(config)
+        # The losses of sampled tokens follow from the rewards, so they are not published.
+        update = Update(outputs if completions is None else (), None, completions, model.grad_norm)
+        quantized = quantize_gradient(gradient, config.bits)
+
+    # A gradient of 32 bits has no scales, and one of zeros has only zero scales. Anybody could compute their digests.
+    has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
+    return replace(update, gradient=quantized, secret=digest_block_sums(gradient) if has_secret else None)
+
+
+def _run_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback) -> Update:
+    """Take the local steps, and return their update without its pseudo-gradient."""
+    losses, norms = [], []
+    for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+        losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
+        norms.append(model.step_locally(lr, config))
+        if after_step(losses[-1]):
+            break
+    return Update((), None, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
+
+
+def compute_gradient(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig
+) -> tuple[tuple[MicrobatchOutput, ...], Tensor]:
+    """Run a batch's microbatches, and return their outputs with the gradient before quantization: fp32, [N]."""
+    outputs = run_passes(model, weights, batch, config=config)
+    return outputs, model.compute_gradient(config)
+
+
+def run_passes(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> tuple[MicrobatchOutput, ...]:
+    """Run the passes of all microbatches, and return their outputs. Raises NonFiniteError.
+
+    A stage before the last runs only forward if the batch has no gradients for it.
+    """
+    _load(model, weights, batch)
+    return _run_loaded(model, batch, config, link=None)
+
+
+def _run_loaded(
+    model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink | None
+) -> tuple[MicrobatchOutput, ...]:
+    if link is not None and model.num_stages > 1:
+        run_schedule(model, batch, config, link)
+        return link.flush()
+    outputs = []
+    for group in group_microbatches(model, batch):
+        inputs = [decode_inputs(model, batch.microbatches[index], config) for index in group]
+        outputs += [
+            encode_output(output, config) for output in model.compute_outputs(inputs, config, batch.num_targets)
+        ]
+    return tuple(outputs)
+
+
+def _load(model: Stage, weights: Tensor, batch: Batch) -> None:
+    model.load_weights(weights)
+    if batch.reference_adapter is not None:
+        model.load_reference(batch.reference_adapter)
+
+
+def train_pipeline_step(
+    stages: Sequence[Stage],
+    checkpoints: Sequence[Checkpoint],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    position: int,
+    make_responder: MakeResponder = no_responder,
+) -> tuple[list[Checkpoint], Update]:
+    """Run one step through all stages in this process. Return the state of each after it, and their joined update.
+
+    Raises:
+        NonFiniteError: Training has diverged.
+    """
+    weights = [checkpoint.weights for checkpoint in checkpoints]
+    updates = compute_pipeline_updates(stages, weights, batch, config=config, make_responder=make_responder)
+    next_checkpoints = []
+    for model, checkpoint, update in zip(stages, checkpoints, updates, strict=True):
+        assert update.gradient is not None
+        next_checkpoints.append(apply_gradient(model, checkpoint, update.gradient, config=config, position=position))
+    return next_checkpoints, join_stage_updates(updates)
+
+
+def compute_pipeline_updates(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    make_responder: MakeResponder = no_responder,
+    after_local_step: StepCallback = lambda _: None,
+) -> list[Update]:
+    """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
+    # First run forward to get the input of each stage.
+    stage_batches = forward_pipeline(stages, weights, batch, config=config)
+
+    # Then go from the last stage to the first. Each needs the gradient that the stage after it sends back.
+    compute = partial(compute_update, config=config, make_responder=make_responder, after_local_step=after_local_step)
+    updates: list[Update] = []
+    for model in reversed(stages):
+        stage_batch = stage_batches[model.stage]
+        if not model.is_last:
+            stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
+        updates.insert(0, compute(model, weights[model.stage], stage_batch))
+    return updates
+
+
+def join_stage_updates(updates: Sequence[Update]) -> Update:
+    """Return the last stage's update, with the `grad_norm` of the whole model."""
+    return replace(updates[-1], grad_norm=math.hypot(*(update.grad_norm for update in updates)))
+
+
+def forward_pipeline(
+    stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
+) -> list[Batch]:
+    """Run all stages but the last forward, and return each stage's batch with its inputs. Raises NonFiniteError."""
+    batches = [batch]
+    for model in stages[:-1]:
+        activations = forward_stage(model, weights[model.stage], batches[-1], config=config)
+        batches.append(with_activations(batch, activations))
+    return batches
+
+
+def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:
+    """Run a stage other than the last forward, and return the codes of each microbatch's activation.
+
+    Args:
+        weights: fp32, shape [N].
+
+    Raises:
+        NonFiniteError: An activation contains NaN or Inf.
+    """
+    outputs = run_passes(model, weights, batch, config=config)
+    return [output.activation for output in outputs if output.activation is not None]
+
+
+def with_activations(batch: Batch, activations: Sequence[Tensor]) -> Batch:
+    """Return the batch with the codes of the previous stage's activation in each microbatch."""
+    pairs = zip(batch.microbatches, activations, strict=True)
+    microbatches = [replace(microbatch, activation=activation) for microbatch, activation in pairs]
+    return replace(batch, microbatches=tuple(microbatches))
+
+
+def with_output_gradients(batch: Batch, next_stage_outputs: Sequence[MicrobatchOutput]) -> Batch:
+    """Return the batch with the gradient that the next stage sends back for each microbatch."""
+    pairs = zip(batch.microbatches, next_stage_outputs, strict=True)
+    microbatches = [replace(microbatch, output_gradient=output.input_gradient) for microbatch, output in pairs]
+    return replace(batch, microbatches=tuple(microbatches))
+
+
+def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
+    """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
+    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
+    return math.fsum(losses.tolist()) / len(losses)
+
+
+def evaluate(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    make_responder: MakeResponder = no_responder,
+) -> ValidationMetrics:
+    """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
+
+    Args:
+        weights: The trained weights of each stage: fp32, shape [N].
+
+    Raises:
+        NonFiniteError: An output contains NaN or Inf.
+    """
+    values = measure_batch(stages, weights, batch, config=config, make_responder=make_responder)
+    return summarize_measurements(values, config, batch.loss_sources)
+
+
+def measure_batch(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    make_responder: MakeResponder = no_responder,
+) -> Tensor:
+    """Run the passes of `evaluate`, and return the loss of each target, or the reward of each prompt: shape [n]."""
+    for model, stage_weights in zip(stages, weights, strict=True):
+        _load(model, stage_weights, batch)
+    if batch.prompts is not None:
+        return compute_greedy_rewards(stages[0], batch.prompts, config, make_responder)
+    outputs = [MicrobatchOutput()] * len(batch.microbatches)
+    for model in stages:
+        for group in group_microbatches(model, batch):
+            inputs = [replace(batch.microbatches[index], activation=outputs[index].activation) for index in group]
+            outputs[group.start : group.stop] = model.compute_outputs(inputs, config, None)
+    return torch.cat([output.losses for output in outputs if output.losses is not None])
+
+
+def summarize_measurements(values: Tensor, config: TrainingConfig, sources: Tensor | None = None) -> ValidationMetrics:
+    """Return the metrics of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
+    if config.sampling is not None:
+        return ValidationMetrics(reward=_mean(values))
+    metrics = ValidationMetrics(_mean(values), TRAINING_OBJECTIVES[config.objective].compute_accuracy(values))
+    if sources is None:
+        return metrics
+    by_source = (values.cpu()[sources == source] for source in range(int(sources.max()) + 1))
+    return replace(metrics, source_losses=tuple(map(_mean, by_source)))
+
+
+def _mean(values: Tensor) -> float | None:
+    return fmean(values.tolist()) if len(values) else None

@@ -1,0 +1,74 @@
+"""Derives the workload of a spec on a given machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection, TrainSpec
+from sentinel_market.engine.layers.decoder import is_capturable
+from sentinel_market.engine.layers.sampling import has_forced_pass
+from sentinel_market.engine.models.architecture import cache_sizes
+from sentinel_market.estimates.hardware import Hardware
+from sentinel_market.estimates.memory import (
+    MemoryPlan,
+    needs_activation_checkpointing,
+    offloaded_bytes_per_step,
+    streamed_bytes_per_step,
+)
+from sentinel_market.estimates.workload import COPY_SPEED, Streaming, Workload, stored_base_bytes
+
+W = TypeVar("W", bound=Workload)
+
+
+def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
+    """Return the workload of a spec on a machine. `streaming` is the result of `find_streaming`."""
+    return Workload(
+        model=spec.model,
+        parallelism=spec.parallelism,
+        mean_length=spec.data.mean_length or spec.model.seq_len,
+        validation_length=spec.data.validation_length or spec.model.seq_len,
+        hardware=hardware,
+        precision=spec.training.precision,
+        objective=spec.training.objective,
+        uses_reference_model=spec.training.uses_reference_model,
+        sampling=spec.training.sampling,
+        cache_size=cache_sizes(spec.model).cache,
+        microbatch_size=spec.training.microbatch_size,
+        local_steps=spec.training.local_steps,
+        inner_optimizer=spec.training.optimizer,
+        activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
+        portable=spec.compute_class.is_portable,
+        streaming=streaming,
+        has_graphs=uses_graphs(spec.model, spec.compute_class),
+    )
+
+
+def uses_graphs(model: ModelSection, compute_class: ComputeClass) -> bool:
+    """Return whether a GPU of this class can decode the model with CUDA graphs."""
+    return compute_class.kind != "mps" and is_capturable(model)
+
+
+def expected_workload(workload: W) -> W:
+    """Return the workload for prices and durations, in which audits pass.
+
+    Time limits must not use it, because the verifier and the judges sample after a mismatch.
+    """
+    return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
+
+
+def find_streaming(
+    spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
+) -> Streaming | None:
+    """Return how a machine streams its share of the model, or None if the share fits or the run cannot stream."""
+    resident, *streamed = plans
+    if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
+        return None
+    if not spec.model.is_lora:  # Trained layers come from the main memory.
+        return Streaming(group=streamed[0].group, loading_seconds=offloaded_bytes_per_step(spec) / COPY_SPEED)
+    # On a GPU machine, the layers may stay in the page cache. Assume that it gets half of the unused memory.
+    stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
+    is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes
+    loading_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed
+    return Streaming(group=streamed[0].group, loading_seconds=loading_seconds)

@@ -1,0 +1,574 @@
+"""Estimates of the peak memory of a run, in bytes. They assume that every sequence has the full length.
+
+Start at `list_stage_plans`, for a process that trains one pipeline stage, and at `list_pipeline_plans`, for a process
+that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
+of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
+that pass through a streamed layer together (see `engine.streaming`), or RESIDENT. Local steps that train all weights
+stream with the whole step as one group (see `engine.offloading`). `_plan_offloading` has their memory.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from sentinel_market.engine.compute.chunks import (
+    DEVICE_VECTOR_CHUNK,
+    FORCED_DRAWS,
+    MAX_LOGITS,
+    PINNED_BUFFER_BYTES,
+    TABLE_CHUNK,
+    max_decoded_elements,
+)
+from sentinel_market.engine.compute.products import MAX_TERMS, MAX_TOKENS
+from sentinel_market.engine.config.spec import ModelSection, Precision, TrainSpec
+from sentinel_market.engine.models.architecture import (
+    cache_sizes,
+    caches_codes,
+    kept_attention_scores,
+    read_size,
+)
+from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.layout import (
+    embedding_and_head_names,
+    flat_size,
+    get_layer_indices,
+    get_parameter_specs,
+    get_stage_parameters,
+    stage_layers,
+)
+from sentinel_market.engine.models.quantization import quantized_bytes
+from sentinel_market.engine.models.quantized_files import get_quantized_parameters
+
+PROGRAM_BYTES: Final = 500 << 20
+"""The memory that Python takes with torch and transformers loaded."""
+GPU_RUNTIME_BYTES: Final = 800 << 20
+"""The memory that CUDA and its libraries take on a GPU. This is an assumption, and was not measured."""
+PREFILL_TOKENS: Final = 1024
+"""The most tokens in a pass over the prompts, when a model generates text outside a training step."""
+RESIDENT: Final = 0
+"""The value of `group` for a stage that does not stream."""
+
+# The most tokens in a streamed group.
+# At this many tokens, a GPU computes a layer for longer than a solid-state disk takes to read the next one.
+_MAX_GROUP_TOKENS: Final = 8192
+# A streamed microbatch keeps this many tensors of the model's width on the device, such as its input and a gradient.
+_GROUP_STATE_COPIES: Final = 6
+_FLOAT_BYTES: Final = 4
+_CODE_BYTES: Final = 2
+# The digest of a shard takes this much as a Python string in a tuple.
+_SHARD_DIGEST_BYTES: Final = 136
+# No stage has more layers than the first.
+_DEEPEST_STAGE: Final = 0
+# The mean bytes per activation under autocast: the residual stream and the norms stay fp32, and all else has 16 bits.
+_MIXED_BYTES: Final = 3
+# The bytes per 4-bit weight during decoding: an index, an fp32 value, and the portable class's rounded copy.
+_DECODING_BYTES: Final = 12
+# A stage that would keep more activations than this computes each layer again in its backward pass.
+_MAX_KEPT_BYTES: Final = 1 << 30
+# Kept layers take at most this share of the spare GPU memory. The rest is for fragmentation and other programs.
+_SPARE_SHARE: Final = 0.8
+# The loss and its backward pass are counted as this many tensors of the size of the logits.
+_LOGIT_COPIES: Final = 5
+# A token's temporaries count twice, because a CUDA graph keeps its own.
+# They are one layer's keys and values, which attention may repeat for each query head.
+_LAYER_CACHE_COPIES: Final = 2
+# They also include a few fp32 tensors over the vocabulary, from which the token is drawn.
+_DISTRIBUTION_COPIES: Final = 10
+# A layer is counted as keeping this many tensors of the model's width for its backward pass.
+_HIDDEN_STATE_COPIES: Final = 12
+# A family without fused attention keeps its scores about this many times. This is reasoned, and was not measured.
+_SCORE_COPIES: Final = 3
+# Portable attention keeps this many tensors of the size of its queries, and holds this many tiles of scores at a time.
+_QUERY_COPIES: Final = 5
+_TILE_COPIES: Final = 8
+# The portable class keeps a scale for each row and each column of a frozen matrix.
+# These scales take at most one byte per this many weights.
+_WEIGHTS_PER_SCALE_BYTE: Final = 128
+# Muon or AdamW holds this many temporary copies of the matrix that it updates. Those in fp64 count double.
+_STEP_COPIES: Final = 8
+# While the head computes, the device holds this many tensors of its size: the weights, the gradient so far, a
+# microbatch's gradient, and the copies in 16 bits or the partial sums from which that gradient is made.
+_HEAD_COPIES: Final = 4
+# While a layer computes, the device holds this many tensors of its size: two layers with their moments, the gradient
+# so far, and a microbatch's gradient.
+_LAYER_COPIES: Final = {"muon": 6, "adamw": 8}
+# Without adapters and a reference model, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
+_OFFLOADED_STATE_COPIES: Final = 4
+# A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
+_RECURRENT_COPIES: Final = 24
+# FSDP2 needs memory for three whole layers: the current one, the prefetched one, and the all-gather buffer.
+_GATHERED_LAYERS: Final = 3
+# The vectors for training a stage: the weights, their gradient and masks, two checkpoints, and an update being sent.
+_STAGE_VECTORS: Final = 12
+# The vectors per stage in a process that holds all stages:
+# the weights and their masks, three checkpoints, a checkpoint file, and an earlier step.
+_PIPELINE_VECTORS: Final = 17
+# The stage that computes needs this many more vectors during its passes, and as many again after them.
+_PASS_VECTORS: Final = 2
+# Of all these vectors, a GPU holds the module's weights, the step's gradient and a microbatch's gradient.
+_DEVICE_VECTORS: Final = 3
+# An optimizer on the GPU adds a checkpoint (3) and the decay mask (1/4). Its step holds the next checkpoint too (3),
+# after both gradients (2) are freed.
+_OPTIMIZER_VECTORS: Final = 4.25
+# That step holds this many fp32 temporaries of one chunk. Those in fp64 count double.
+_CHUNK_COPIES: Final = 8
+
+
+class MemoryPlan(NamedTuple):
+    """One way to hold the stages, with its peak memory.
+
+    Attributes:
+        group: The microbatches with which the layers are streamed, or RESIDENT.
+        host_bytes: The main memory.
+        device_bytes: The memory of the GPU. It is 0 on a CPU.
+        device_optimizer: Whether the GPU holds the checkpoint, and clips, quantizes and steps.
+        kept_layers: The layers of each stage that keep their activations although it uses activation checkpointing.
+    """
+
+    group: int
+    host_bytes: int
+    device_bytes: int
+    device_optimizer: bool = False
+    kept_layers: int = 0
+
+    def fits(self, *, host_bytes: int, device_bytes: int) -> bool:
+        """Return whether this much memory is enough."""
+        return self.host_bytes <= host_bytes and self.device_bytes <= device_bytes
+
+
+class PipelineState(NamedTuple):
+    """The vectors and the boundary tensors that a process with all stages keeps, in main memory and on its GPU."""
+
+    host_bytes: int
+    device_bytes: int
+
+
+def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE_VECTORS) -> tuple[MemoryPlan, ...]:
+    """Return the ways to train the largest stage, from the fastest, which is resident, to the slowest.
+
+    Args:
+        num_vectors: The vectors on the host of a GPU.
+    """
+    plans = []
+    for group in group_sizes(spec):
+        if on_gpu:
+            state = max(_stage_state_bytes(spec, stage, group, num_vectors=num_vectors) for stage in _stages(spec))
+            plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
+        else:
+            plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
+    if spec.training.local_steps > 1 and not spec.model.is_lora:
+        plans.append(_plan_offloading(spec, on_gpu=on_gpu, num_vectors=num_vectors))
+    return tuple(plans)
+
+
+def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
+    """Return the ways to hold all stages beside `state`, and to compute one stage at a time. The fastest is first."""
+    plans = []
+    for group in group_sizes(spec):
+        host = _common_bytes(spec) + state.host_bytes + _waiting_bytes(spec, _DEEPEST_STAGE, group)
+        largest_pass = max(
+            _pass_bytes(spec, stage, "cuda" if on_gpu else "cpu", group=group) for stage in _stages(spec)
+        )
+        if on_gpu:
+            base = base_bytes(spec, precision=spec.training.precision, group=group)
+            device = GPU_RUNTIME_BYTES + base + state.device_bytes + largest_pass
+            plans.append(MemoryPlan(group, host + _pinned_bytes(spec, group), device))
+        else:
+            # The vectors that are allocated after the passes reuse the memory of the freed activations.
+            activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
+            plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
+    return tuple(plans)
+
+
+def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> MemoryPlan:
+    """Return the plan of local steps that stream their trained layers."""
+    group = spec.training.num_microbatches
+    host = _stage_state_bytes(spec, 0, group, num_vectors=num_vectors) + _local_state_bytes(spec)
+
+    table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
+    in_head = _HEAD_COPIES * table + _logit_bytes(spec)
+    in_layer = _LAYER_COPIES[spec.training.optimizer] * _FLOAT_BYTES * spec.model.layer_trained
+    in_layer += max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
+    in_layer += table  # The gradient of a tied table waits for the backward pass of the embedding.
+    device = max(in_head, in_layer) + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES)
+    device += _workspace_bytes(spec, "cuda" if on_gpu else "cpu")
+    if on_gpu:
+        return MemoryPlan(group, host + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)
+    return MemoryPlan(group, host + device, 0)
+
+
+def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
+    """Return the plans of a local run. On CUDA, each comes after its faster variant with the optimizer on the GPU.
+
+    The variant keeps the host's memory, because the run falls back to the host. Local steps merge on the host.
+    """
+    if spec.training.local_steps > 1 or not device.startswith("cuda"):
+        return plans
+    state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
+    extra = (
+        state + max(decoded_update_bytes(spec), merge_bytes(spec)) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
+    )
+    if spec.training.uses_reference_model:
+        extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
+    variants = []
+    for plan in plans:
+        variants += [plan._replace(device_bytes=plan.device_bytes + extra, device_optimizer=True), plan]
+    return variants
+
+
+def pipeline_state(spec: TrainSpec) -> PipelineState:
+    """Return the state of a process that applies every step of one replica to all stages."""
+    sizes = vector_sizes(spec)
+    vectors = _PIPELINE_VECTORS * sum(sizes) + 2 * _PASS_VECTORS * max(sizes)
+    # The boundary tensors of two steps stay in memory, while one stage computes new tensors.
+    boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec)
+    return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
+
+
+def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
+    """Return the fastest plan that fits this much memory, or else the smallest."""
+    fitting = (plan for plan in plans if plan.fits(host_bytes=host_bytes, device_bytes=device_bytes))
+    return next(fitting, min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes)))
+
+
+def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
+    """Return whether this stage is built with `checkpoint_activations=True`, at the cost of a second forward pass."""
+    return _num_layers(spec, stage) * _layer_bytes(spec, "fp32") > _MAX_KEPT_BYTES
+
+
+def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryPlan:
+    """Return the plan with as many kept layers as fit beside it on a GPU with this much free memory."""
+    if plan.group != RESIDENT or not needs_activation_checkpointing(spec, _DEEPEST_STAGE):
+        return plan
+    layer_bytes = _layer_bytes(spec, spec.training.precision)
+    # An optimizer on the GPU needs the quantized gradient and one of its vectors only after the passes.
+    idle_bytes = decoded_update_bytes(spec) + sum(vector_sizes(spec)) if plan.device_optimizer else 0
+    num_fitting = int((idle_bytes + _SPARE_SHARE * (device_bytes - plan.device_bytes)) / layer_bytes)
+    num_kept = min(max(0, num_fitting), _num_layers(spec, _DEEPEST_STAGE))
+    added_bytes = max(0, num_kept * layer_bytes - idle_bytes)
+    return plan._replace(kept_layers=num_kept, device_bytes=plan.device_bytes + added_bytes)
+
+
+def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:
+    """Return the size of the activations that a stage keeps between its forward and its backward pass."""
+    if needs_activation_checkpointing(spec, stage):
+        return _waiting_bytes(spec, stage, 1)  # Only the input of each layer is kept.
+    return _num_layers(spec, stage) * _layer_bytes(spec, spec.training.precision)
+
+
+def group_sizes(spec: TrainSpec) -> list[int]:
+    """Return the ways in which one device can hold a stage, the fastest first: RESIDENT, then ever smaller groups."""
+    if not spec.model.is_lora or not spec.model.is_pretrained or spec.compute_class.tensor_parallel > 1:
+        return [RESIDENT]
+    if spec.training.sampling is not None:
+        return [RESIDENT]  # Streaming would read all layers again for each sampled token.
+    largest = max(1, min(spec.training.num_microbatches, _MAX_GROUP_TOKENS // _microbatch_tokens(spec)))
+    return [RESIDENT, *(largest >> halvings for halvings in range(largest.bit_length()))]
+
+
+def streamed_bytes_per_step(spec: TrainSpec) -> int:
+    """Return the bytes of frozen layers that a streaming stage reads in a step, in its largest groups."""
+    stages = spec.parallelism.stages
+    num_groups = math.ceil(spec.training.num_microbatches / max(1, *group_sizes(spec)))
+    num_passes = 2  # The forward and the backward pass each read all layers.
+    if stages > 1 and num_groups > 1:
+        num_passes += 1  # A stage before the last keeps only one group's forward pass, and repeats the others.
+    if spec.training.uses_reference_model:
+        num_passes += 1  # The reference model has its own forward pass.
+    layer_bytes = max(sum(_frozen_bytes(spec.model, stage, stages).layers) for stage in range(stages))
+    return num_groups * num_passes * layer_bytes
+
+
+def offloaded_bytes_per_step(spec: TrainSpec) -> int:
+    """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
+    # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
+    layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
+    return _vector_bytes(spec, 0) + 2 * (_local_state_bytes(spec) + layer_inputs)
+
+
+def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the memory of training the largest stage on a CPU, with its part of the base model."""
+    stages = spec.parallelism.stages
+    return max(
+        base_bytes(spec, stage, stages, group=group)
+        + _stage_state_bytes(spec, stage, group, num_vectors=_STAGE_VECTORS)
+        + _pass_bytes(spec, stage, "cpu", group=group)
+        for stage in range(stages)
+    )
+
+
+def stage_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the GPU memory of training the largest stage."""
+    stages, precision = spec.parallelism.stages, spec.training.precision
+    return GPU_RUNTIME_BYTES + max(
+        base_bytes(spec, stage, stages, precision=precision, group=group)
+        + _DEVICE_VECTORS * _vector_bytes(spec, stage)
+        + _pass_bytes(spec, stage, "cuda", group=group)
+        for stage in range(stages)
+    )
+
+
+def vector_sizes(spec: TrainSpec) -> list[int]:
+    """Return the bytes of one vector for each stage."""
+    return [_vector_bytes(spec, stage) for stage in _stages(spec)]
+
+
+def decoded_update_bytes(spec: TrainSpec) -> int:
+    """Return the size of one replica's update of all stages in memory, where its codes stay packed."""
+    return sum(vector_sizes(spec)) * spec.training.bits // 32
+
+
+def merge_bytes(spec: TrainSpec) -> int:
+    """Return the size of the updates that a local run holds for a merge: each replica's, and two merged ones."""
+    spec = spec.as_replicas()
+    return (spec.parallelism.replicas + 2) * decoded_update_bytes(spec) if spec.num_merges else 0
+
+
+def generation_bytes(model: ModelSection, *, rows: int, precision: Precision, device_type: str) -> int:
+    """Return the device memory with which the whole model generates a wave of `rows` full sequences."""
+    on_cpu = device_type == "cpu"
+    layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
+    base = rest + sum(layers) if model.is_lora else 0
+    bytes_per_weight = _FLOAT_BYTES
+    if on_cpu:
+        bytes_per_weight += _FLOAT_BYTES  # The vector from which the weights are loaded is in the same memory.
+    if precision != "fp32":
+        bytes_per_weight += 2  # Autocast keeps a copy in 16 bits.
+    trained = flat_size(model, 0, 1) * bytes_per_weight
+    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=PREFILL_TOKENS, portable=False)
+    runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
+    return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + wave
+
+
+def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: int) -> int:
+    """Return the main memory of training one stage, without the base model and the passes."""
+    tensors = 2 * step_boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
+    return _common_bytes(spec) + num_vectors * _vector_bytes(spec, stage) + tensors
+
+
+def _common_bytes(spec: TrainSpec) -> int:
+    """Return the main memory that every process needs for the program and the data."""
+    # Each local step after the first adds two copies of its tokens and its targets, of 4 bytes each.
+    local_rows = 16 * (spec.training.local_steps - 1) * spec.training.batch_size * spec.model.seq_len
+    return PROGRAM_BYTES + spec.data.size + _SHARD_DIGEST_BYTES * spec.data.shards + local_rows
+
+
+def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
+    """Return the size of the layers' inputs that wait on the host for the backward pass of a streamed group."""
+    return _FLOAT_BYTES * group * _num_layers(spec, stage) * _microbatch_tokens(spec) * spec.model.dim
+
+
+def _pinned_bytes(spec: TrainSpec, group: int) -> int:
+    """Return the host's buffers for streaming frozen layers to a GPU: the pinned ones, and a layer that is cast."""
+    if group == RESIDENT:
+        return 0
+    return 2 * PINNED_BUFFER_BYTES + max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
+
+
+def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = RESIDENT) -> int:
+    """Return the peak of a forward and a backward pass on the device. One microbatch computes at a time."""
+    model, precision = spec.model, spec.training.precision
+    tokens = _microbatch_tokens(spec)
+    portable = spec.compute_class.is_portable
+    activations = kept_pass_bytes(spec, stage)
+    if group != RESIDENT:
+        activations = 2 * _layer_bytes(spec, precision) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
+    elif needs_activation_checkpointing(spec, stage):
+        activations += 2 * _layer_bytes(spec, precision)  # Two layers are counted in full for the recomputation.
+    workspace = _workspace_bytes(spec, device_type)
+    if spec.training.local_steps > 1:
+        moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
+        # A tied embedding keeps its outputs and their gradients until the step.
+        workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)
+    if spec.training.uses_reference_model:
+        activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
+    if stage < spec.parallelism.stages - 1:
+        return activations + workspace
+    logits = _logit_bytes(spec)
+    sampling = spec.training.sampling
+    if sampling is None:
+        return workspace + activations + logits
+    rows = min(sampling.wave_size, spec.training.batch_size)
+    if sampling.environment:  # One row of a wave can have read nearly all its tokens, while another has nearly none.
+        model = replace(model, seq_len=model.seq_len + sampling.max_tokens)
+    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
+    if portable and sampling.stores_codes:
+        wave += _stored_code_bytes(model)
+    return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
+
+
+def _stored_code_bytes(model: ModelSection) -> int:
+    return _CODE_BYTES * (model.num_layers * (model.layer_weights + model.layer_trained) + model.vocab_size * model.dim)
+
+
+def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
+    """Return what a group of microbatches keeps on the device: a few hidden states, and two attention masks."""
+    mask_row = _mask_row(spec.model, portable=spec.compute_class.is_portable)
+    return _FLOAT_BYTES * group * _microbatch_tokens(spec) * (copies * spec.model.dim + 2 * mask_row)
+
+
+def _workspace_bytes(spec: TrainSpec, device_type: str) -> int:
+    """Return the temporaries of matrix products and of attention."""
+    model, portable = spec.model, spec.compute_class.is_portable
+    workspace = _decoding_bytes(model, device_type, portable=portable)
+    if portable:
+        workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
+    return workspace
+
+
+def _logit_bytes(spec: TrainSpec) -> int:
+    return _FLOAT_BYTES * _LOGIT_COPIES * min(_microbatch_tokens(spec) * spec.model.vocab_size, MAX_LOGITS)
+
+
+def _local_state_bytes(spec: TrainSpec) -> int:
+    """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
+    parameters = get_parameter_specs(spec.model, 0, 1)
+    uses_muon = spec.training.optimizer == "muon"
+    return _FLOAT_BYTES * sum(item.size * (2 if uses_muon and item.is_hidden_matrix else 3) for item in parameters)
+
+
+def _stepping_bytes(spec: TrainSpec) -> int:
+    """Return the temporaries of the optimizer of local steps, which updates one matrix or one chunk at a time."""
+    sizes = (item.size for item in get_parameter_specs(spec.model, 0, 1) if item.is_hidden_matrix)
+    return _FLOAT_BYTES * _STEP_COPIES * max(TABLE_CHUNK, *sizes)
+
+
+def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) -> int:
+    """Return the peak of decoding one chunk of a frozen matrix."""
+    num_weights = min(max_decoded_elements(device_type), max(model.layer_weights, model.vocab_size * model.dim))
+    has_temporaries = portable or (device_type != "cpu" and model.quantization != "none")
+    return num_weights * (_DECODING_BYTES if has_temporaries else _FLOAT_BYTES)
+
+
+def _tile_bytes(spec: TrainSpec) -> int:
+    """Return the peak of the scores in portable attention."""
+    model = spec.model
+    rows = _microbatch_tokens(spec) // model.seq_len
+    num_heads = read_size(model, "num_attention_heads") or read_size(model, "n_head")
+    num_key_heads = read_size(model, "num_key_value_heads") or num_heads
+    queries = rows * min(num_heads * model.seq_len, num_key_heads * MAX_TERMS)
+    return _FLOAT_BYTES * _TILE_COPIES * queries * min(model.seq_len, MAX_TOKENS)
+
+
+def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_tokens: int, portable: bool) -> int:
+    """Return the peak of sampling a wave of full sequences, or of checking it in a teacher-forced pass.
+
+    Args:
+        chunk_tokens: The tokens in one pass over the prompts.
+    """
+    sizes = cache_sizes(model)
+    bytes_per_number = _FLOAT_BYTES if precision == "fp32" else 2
+    temporaries = sizes.attention
+    if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
+        temporaries = max(temporaries, 2 * sizes.layer)
+    cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
+    if caches_codes(model, portable=portable):  # Dropping rows copies the codes of one layer.
+        cache = rows * (_CODE_BYTES * (sizes.cache + sizes.layer) + _FLOAT_BYTES * sizes.scales)
+    distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
+    # Each token of a padded batch has a row of the attention mask.
+    token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len
+    # A pass reads at least two tokens of each row, and a recurrent layer pads them to a block of 64.
+    min_length = 64 if get_family(model).is_recurrent else 2
+    return cache + distributions + (chunk_tokens + min_length * rows) * token
+
+
+def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:
+    """Return a microbatch's saved tensors in one layer: the attention mask, and the inputs of its operations."""
+    return _microbatch_tokens(spec) * _token_bytes(spec.model, precision, portable=spec.compute_class.is_portable)
+
+
+def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -> int:
+    """Return the share of one token in `_layer_bytes`."""
+    num_residual_streams = read_size(model, "hc_count") or 1
+    hidden_states = _HIDDEN_STATE_COPIES * num_residual_streams * model.dim
+    mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # Weights / dim estimates the MLP's width.
+    if portable:
+        query_width = read_size(model, "num_attention_heads") * read_size(model, "head_dim")
+        attention = _QUERY_COPIES * max(model.dim, query_width)
+    else:
+        attention = _SCORE_COPIES * kept_attention_scores(model)
+    numbers_per_token = _mask_row(model, portable=portable) + hidden_states + mlp_values + attention
+    bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
+    recurrent_width = read_size(model, "linear_num_value_heads") * read_size(model, "linear_value_head_dim")
+    recurrent_bytes = _FLOAT_BYTES * _RECURRENT_COPIES * recurrent_width
+    return bytes_per_number * numbers_per_token + recurrent_bytes
+
+
+def _mask_row(model: ModelSection, *, portable: bool) -> int:
+    """Return the length of a token's row in the attention mask, or 0 if attention needs no mask."""
+    if read_size(model, "indexer_budget"):  # Sparse attention selects its keys with a mask, in every class.
+        return model.seq_len
+    has_native_mask = read_size(model, "sliding_window") or kept_attention_scores(model)
+    return model.seq_len if has_native_mask and not portable else 0
+
+
+def step_boundary_bytes(spec: TrainSpec) -> int:
+    """Return the size of the activations and their gradients that pass between two stages in one step."""
+    if spec.parallelism.stages == 1:
+        return 0
+    return 2 * _FLOAT_BYTES * spec.training.batch_size * spec.model.seq_len * spec.model.dim
+
+
+class _FrozenBytes(NamedTuple):
+    """The size of each of a stage's frozen layers, and of all else that is frozen, such as the embedding."""
+
+    layers: list[int]
+    rest: int
+
+
+def base_bytes(
+    spec: TrainSpec, stage: int = 0, num_stages: int = 1, *, precision: Precision = "fp32", group: int = RESIDENT
+) -> int:
+    """Return how much of the base model a stage holds at a time. By default that is all of it, as in its files."""
+    layers, rest = _frozen_bytes(spec.model, stage, num_stages, precision=precision)
+    # A streaming stage computes one layer while it loads the next.
+    return rest + sum(layers if group == RESIDENT else sorted(layers)[-2:])
+
+
+@lru_cache(maxsize=256)  # Every memory plan of a model needs these sizes.
+def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision: Precision = "fp32") -> _FrozenBytes:
+    """Return the sizes of a stage's frozen weights. In bf16, a GPU casts all unquantized weights but the embedding."""
+    if not model.is_pretrained:
+        return _FrozenBytes([], 0)
+    embedding, _ = embedding_and_head_names(model)
+    quantized = get_quantized_parameters(model)
+    sizes = {}
+    for name, parameter in get_stage_parameters(model, stage, num_stages).items():
+        if name in quantized:
+            sizes[name] = quantized_bytes(parameter.numel(), model.quantization)
+        elif ".lora_" not in name:
+            keeps_type = precision == "fp32" or name == embedding
+            sizes[name] = parameter.numel() * (model.base_bits if keeps_type else 16) // 8
+    layers = [0] * model.num_layers
+    for name, index in get_layer_indices(model).items():
+        layers[index] += sizes.get(name, 0)
+    return _FrozenBytes(layers, sum(sizes.values()) - sum(layers))
+
+
+def _vector_bytes(spec: TrainSpec, stage: int) -> int:
+    return _FLOAT_BYTES * flat_size(spec.model, stage, spec.parallelism.stages)
+
+
+def _microbatch_tokens(spec: TrainSpec) -> int:
+    return min(spec.training.microbatch_size, spec.training.batch_size) * spec.model.seq_len
+
+
+def _num_layers(spec: TrainSpec, stage: int) -> int:
+    return len(stage_layers(spec.model, stage, spec.parallelism.stages))
+
+
+def _stages(spec: TrainSpec) -> range:
+    return range(spec.parallelism.stages)
+
+
+def rank_device_bytes(spec: TrainSpec, num_ranks: int) -> int:
+    """Estimate the memory of each of `num_ranks` GPUs, in bytes."""
+    model = spec.model
+    layer_bytes = model.frozen_layer_bytes(spec.training.precision)
+    stage_bytes = model.num_layers // spec.parallelism.stages * layer_bytes
+    # Start from a single GPU. Replace its frozen layers by one shard of them, and add the layers that are gathered.
+    return stage_device_bytes(spec) - stage_bytes + stage_bytes // num_ranks + _GATHERED_LAYERS * layer_bytes

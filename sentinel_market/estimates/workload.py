@@ -1,0 +1,322 @@
+"""Estimates how long a machine computes a step. All functions are pure, and need no torch.
+
+The times follow from FLOP counts and from the speeds that the machine has measured. The figures for GPUs are
+calculated, and were never measured on a GPU.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.engine.compute.chunks import SPAN_TOKENS
+from sentinel_market.engine.config.objectives import ObjectiveName
+from sentinel_market.engine.config.spec import (
+    MAX_BATCH_SIZE,
+    ModelSection,
+    Optimizer,
+    ParallelismSection,
+    Precision,
+    SamplingSection,
+    TrainingSection,
+    layers_per_stage,
+)
+from sentinel_market.estimates.hardware import Hardware
+
+COPY_SPEED: Final = 10**10
+"""The bytes per second between the host and a GPU, in both directions together. No machine measures or lists it."""
+
+_TABLE_COPY_BYTES: Final = 56
+"""A streamed local step copies this many bytes for each weight of the embedding, while no layer computes: the embedding
+and the head each come in once for the passes, and then come in and go out with two moments."""
+_LAYER_LAUNCH_SECONDS: Final = 1.5e-3
+"""Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
+_PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
+"""The same in the portable class, which has more kernels."""
+_LAYER_REPLAY_SECONDS: Final = 0.3e-3
+"""A CUDA graph replays one token of one layer in at least this time, which is about 5 microseconds for each kernel."""
+_PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.1e-3
+_CAPTURE_TOKENS: Final = 4
+"""The capture and the check of a graph take about as long as this many tokens without a graph."""
+_ROUNDING_READS: Final = 3
+"""Rounding a weight on the fly reads it, writes its code, and reads the code."""
+_EXPERT_LAUNCH_SHARE: Final = 0.1
+"""Each expert adds this share of a layer's launch time, because experts run one after another."""
+_MAX_EXPERTS: Final = 10**6
+_DECODING_FLOPS_ON_CPU: Final = 40
+"""Decoding a weight of 4 bits takes as long as this many FLOPs."""
+_DECODING_FLOPS_ON_GPU: Final = 1300
+"""The cost of decoding in FLOPs. It moves 16 bytes, and moving a byte takes a GPU as long as about 80 bf16 FLOPs."""
+_WEIGHT_READING_TOKENS_ON_CPU: Final = 24
+"""A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
+_WEIGHT_READING_TOKENS_ON_GPU: Final = 80
+_OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
+"""Quantizing, AdamW and digests, as measured on one CPU core. More cores are faster, but no machine lists them."""
+_OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU: Final = 40_000
+"""The optimizer on a GPU takes as long as this many bf16 FLOPs. `lab.bench.optimizer` calculates its time."""
+_INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
+_INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
+"""The cost of a local step's AdamW in FLOPs. It moves about 170 bytes per parameter, at about 80 FLOPs per byte."""
+_MUON_FLOPS: Final = 25
+"""Muon needs 20 to 30 FLOPs, times a matrix's elements, times its shorter side. A square matrix needs the most."""
+_MUON_LAUNCH_PASSES: Final = 4
+"""Python is assumed to need as long to start Muon's kernels as to start this many passes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Streaming:
+    """The layer streaming of a stage whose layers do not fit the memory.
+
+    Attributes:
+        group: The microbatches that go through a layer together.
+        loading_seconds: How long the stage reads frozen layers in a step, which is 0 if the main memory can cache them.
+            For trained layers, it is the time of their copies between the host and the device.
+    """
+
+    group: int
+    loading_seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """The model, its data and the machine, which decide the cost of a step of any size.
+
+    Attributes:
+        mean_length: The mean number of tokens in a sequence. With `sampling` it is a prompt.
+        validation_length: The same for a validation sequence.
+        hardware: The machine that trains a stage.
+        sampling: The settings of an objective that samples. Every completion counts with its greatest length.
+        cache_size: The elements in the KV cache of one full sequence.
+        microbatch_size: The number of sequences in one forward pass.
+        max_batch_size: The most sequences in a default step of a swarm's replica.
+        local_steps: The steps in one update of a swarm's replica.
+        inner_optimizer: The optimizer of the local steps. It has no effect while `local_steps` is 1.
+        activation_checkpointing: Whether a backward pass computes each layer again.
+        portable: Whether the run computes in the portable class.
+        streaming: None if the machine holds all layers.
+        device_optimizer: See `MemoryPlan`. Only a local run has it.
+        has_graphs: Whether a GPU samples this model with CUDA graphs, unless its graphs have failed.
+        has_forced_pass: Whether an audit checks completions in a teacher-forced pass, instead of sampling them.
+    """
+
+    model: ModelSection
+    parallelism: ParallelismSection
+    mean_length: int
+    validation_length: int = 0
+    hardware: Hardware
+    precision: Precision
+    objective: ObjectiveName
+    uses_reference_model: bool = False
+    sampling: SamplingSection | None = None
+    cache_size: int = 0
+    microbatch_size: int = 1
+    max_batch_size: int = MAX_BATCH_SIZE
+    local_steps: int = 1
+    inner_optimizer: Optimizer = "adamw"
+    activation_checkpointing: bool = False
+    portable: bool = False
+    streaming: Streaming | None = None
+    device_optimizer: bool = False
+    has_graphs: bool = False
+    has_forced_pass: bool = False
+
+    @property
+    def is_swarm(self) -> bool:
+        """Whether several replicas share the model."""
+        return self.parallelism.replicas > 1
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The optimizer of each step."""
+        return self.inner_optimizer if self.local_steps > 1 else "adamw"
+
+    @property
+    def trained_length(self) -> int:
+        """The tokens of a usual sequence in the training pass."""
+        return self.mean_length + (self.sampling.max_tokens if self.sampling else 0)
+
+    @property
+    def forward_flops(self) -> int:
+        """The FLOPs of the forward pass of a usual sequence, in all stages together."""
+        return forward_flops(self.model, self.trained_length)
+
+    @property
+    def num_passes(self) -> int:
+        """The cost of a step in forward passes. Activation checkpointing and a reference model each add one."""
+        # LoRA computes no gradients of the frozen weights, which halves the backward pass.
+        backward = 1 if self.model.is_lora else 2
+        recomputed = 1 if self.activation_checkpointing else 0
+        reference = 1 if self.uses_reference_model else 0
+        return 1 + backward + recomputed + reference
+
+    @property
+    def num_trained(self) -> int:
+        """The parameters that the largest stage trains."""
+        return self.model.trained_in_stage(self.parallelism.stages)
+
+    @property
+    def _layer_launch_seconds(self) -> float:
+        return _PORTABLE_LAYER_LAUNCH_SECONDS if self.portable else _LAYER_LAUNCH_SECONDS
+
+    def flops(self, machine: Hardware) -> int:
+        """Return a machine's FLOP/s in the run's compute class and precision."""
+        return machine.flops(self.precision, portable=self.portable)
+
+    def decoding_seconds(self, machine: Hardware) -> float:
+        """Return the time that one pass spends dequantizing 4-bit weights. It is independent of the token count."""
+        if self.model.quantization == "none":
+            return 0.0
+        if machine.has_gpu:
+            decoding = _DECODING_FLOPS_ON_GPU / machine.half_flops
+        else:
+            decoding = _DECODING_FLOPS_ON_CPU / machine.fp32_flops
+        return self.model.num_layers * self.model.layer_weights * decoding
+
+    def launch_seconds(self, machine: Hardware) -> float:
+        """Return how long Python needs to start the pass of a microbatch. A GPU computes meanwhile."""
+        if not machine.has_gpu:
+            return 0.0
+        settings = self.model.settings
+        stated = settings.get("num_experts") or settings.get("num_local_experts")
+        # The settings come from a stranger, and may not have been validated yet.
+        num_experts = stated if type(stated) is int and 0 < stated <= _MAX_EXPERTS else 0
+        return self.model.num_layers * self._layer_launch_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
+
+    def pass_seconds(self, num_sequences: int, machine: Hardware) -> float:
+        """Return how long a forward pass over this many sequences takes, in all stages together."""
+        num_microbatches = math.ceil(num_sequences / self.microbatch_size)
+        seconds = num_sequences * self.forward_flops / self.flops(machine)
+        seconds += num_microbatches * self.decoding_seconds(machine)
+        return max(seconds, num_microbatches * self.launch_seconds(machine))
+
+    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
+        """Return how long it takes to prefill the prompts and to sample their completions, wave after wave.
+
+        A wave is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
+        Each wave counts with all its turns, and with all the positions that it may sample.
+        """
+        assert self.sampling is not None
+        flops = self.flops(machine)
+        reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
+        token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
+        num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
+        weights = reading * token_flops / flops
+        if not (self.portable and self.sampling.stores_codes):
+            weights = weights * (_ROUNDING_READS if self.portable else 1) + self.decoding_seconds(machine)
+        # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
+        rows = num_completions * self.sampling.max_tokens * (token_flops + 2 * reading * self.cache_size) / flops
+        computing = rows + num_waves * self.sampling.max_wave_positions * weights
+        num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
+        prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
+        prefill += self.rereading_seconds(num_completions, machine)
+        return prefill + max(computing, num_waves * self._wave_launch_seconds(self.sampling, machine))
+
+    def rereading_seconds(self, num_episodes: int, machine: Hardware) -> float:
+        """Return the time of the prefills after the first turn. Each may read whole sequences, but skips the head."""
+        assert self.sampling is not None
+        model = self.model
+        flops = forward_flops(model, model.seq_len) - 2 * model.seq_len * model.dim * model.vocab_size
+        return (self.sampling.max_turns - 1) * num_episodes * flops / self.flops(machine)
+
+    def _wave_launch_seconds(self, sampling: SamplingSection, machine: Hardware) -> float:
+        """Return the time to start the kernels of a wave. Its passes are small, so that can dominate on a CPU too."""
+        layer_passes = sampling.max_wave_positions * self.model.num_layers
+        if not machine.has_gpu:
+            return layer_passes * self._layer_launch_seconds
+        without_graphs = sampling.max_wave_positions * self.launch_seconds(machine)
+        if machine.graphs_failed or not self.has_graphs:
+            return without_graphs
+        replays = layer_passes * (_PORTABLE_LAYER_REPLAY_SECONDS if self.portable else _LAYER_REPLAY_SECONDS)
+        num_spans = math.ceil(sampling.max_wave_positions / SPAN_TOKENS) + sampling.max_turns - 1
+        return min(without_graphs, replays + num_spans * _CAPTURE_TOKENS * self.launch_seconds(machine))
+
+    def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
+        """Return how long the largest stage computes a step, by default on `hardware`."""
+        machine = machine or self.hardware
+        share = largest_share(self.model, self.parallelism.stages)
+        seconds = self.num_passes * self.pass_seconds(batch_size, machine) * share
+        if self.sampling is not None:
+            seconds += self.sampling_seconds(math.ceil(batch_size / self.sampling.group_size), batch_size, machine)
+        return seconds
+
+    def optimizer_seconds(self) -> float:
+        """Return how long it takes to clip, quantize and apply one stage's gradient."""
+        if self.device_optimizer:
+            return self.num_trained * _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU / self.hardware.half_flops
+        return self.num_trained * _OPTIMIZER_SECONDS_PER_PARAMETER
+
+    def exchange_seconds(self) -> float:
+        """Return how long the devices of a local run take to exchange and merge their updates of one stage."""
+        devices = self.parallelism.devices
+        # Each update has a byte for each weight. A merge costs about one optimizer step.
+        return 0.0 if devices == 1 else devices * self.num_trained / COPY_SPEED + self.optimizer_seconds()
+
+    def inner_seconds(self, machine: Hardware) -> float:
+        """Return how long the device runs the optimizer in each local step, or 0 without local steps."""
+        if self.local_steps == 1:
+            return 0.0
+        muon = self._orthogonalizing_seconds(machine) if self.optimizer == "muon" else 0.0
+        if not machine.has_gpu:
+            return muon + self.num_trained * _INNER_SECONDS_PER_PARAMETER_ON_CPU
+        moving = self.num_trained * _INNER_FLOPS_PER_PARAMETER_ON_GPU / machine.half_flops
+        if self.streaming and not self.model.is_lora:
+            moving += _TABLE_COPY_BYTES * self.model.vocab_size * self.model.dim / COPY_SPEED
+        return muon + max(moving, self.launch_seconds(machine))
+
+    def _orthogonalizing_seconds(self, machine: Hardware) -> float:
+        """Return the time of Muon's matrix products in one step. It is independent of the token count."""
+        model = self.model
+        # The adapters of a layer's experts are stacked, so their matrices are not thin.
+        has_thin_matrices = model.is_lora and "experts" not in model.target_modules
+        shorter_side = model.lora_rank if has_thin_matrices else model.dim
+        flops = _MUON_FLOPS * model.num_layers * model.layer_trained * shorter_side
+        return max(flops / self.flops(machine), _MUON_LAUNCH_PASSES * self.launch_seconds(machine))
+
+    def evaluation_seconds(self, training: TrainingSection, machine: Hardware, *, stage_seconds: float) -> float:
+        """Return the time of one validation loss on a machine that needs `stage_seconds` for a step of one stage."""
+        if self.sampling is not None:
+            num_batches = math.ceil(training.eval_sequences / training.batch_size)
+            size = min(training.eval_sequences, training.batch_size)
+            return num_batches * self.sampling_seconds(size, size, machine)
+        # A forward pass takes the same share of a step, whether the device or the disk limits the step.
+        num_passes = 2 if self.uses_reference_model else 1
+        length_factor = max(1, forward_flops(self.model, self.validation_length) / self.forward_flops)
+        sequence_seconds = stage_seconds / training.batch_size / self.num_passes * num_passes * length_factor
+        return self.parallelism.stages * training.eval_sequences * sequence_seconds
+
+
+def loading_seconds(streaming: Streaming | None) -> float:
+    """Return how long a step reads or copies layers, while it computes."""
+    return 0.0 if streaming is None else streaming.loading_seconds
+
+
+def largest_share(model: ModelSection, stages: int) -> float:
+    """Return the largest stage's share of the layers."""
+    return max(layers_per_stage(model.num_layers, stages)) / model.num_layers
+
+
+def forward_flops(model: ModelSection, length: int) -> int:
+    """Return the FLOPs of the forward pass over a sequence of this length."""
+    # For each token, a layer costs 2 FLOPs per active weight, plus causal attention. The output head is added below.
+    layer = 2 * model.layer_active_weights + 2 * model.dim * length
+    return length * (model.num_layers * layer + 2 * model.dim * model.vocab_size)
+
+
+def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
+    """Estimate the disk that the base model of the largest stage takes."""
+    if not model.is_pretrained:
+        return 0
+    num_tables = 1 if stages > 1 or model.has_tied_embeddings else 2
+    table_bytes = model.vocab_size * model.dim * model.base_bits // 8
+    return max(layers_per_stage(model.num_layers, stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
+
+
+def download_bytes(model: ModelSection) -> int:
+    """Return the size of the model's files. A model that each machine quantizes comes in its published size."""
+    return sum(file.size for file in model.files)
+
+
+def count_evaluations(training: TrainingSection) -> int:
+    """Return how often the validation loss is measured, including once before the first step."""
+    return 1 + math.ceil(training.steps / training.eval_steps) if training.eval_sequences else 0

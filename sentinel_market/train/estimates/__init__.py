@@ -1,1 +1,0 @@
-"""Formulas for the time (`workload`) and the peak memory (`memory`) of training. They need no weights."""

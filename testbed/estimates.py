@@ -1,0 +1,62 @@
+"""The calculated time and price of a job, and of the alternative: a local run on one rented card."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final
+from unittest.mock import patch
+
+from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
+from sentinel_market.protocol.costs.rates import usual_hourly_price
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.planning import local
+from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
+from sentinel_market.utils.amounts import TEST_CURRENCY
+from testbed.machines import MACHINES
+
+_NATIVE: Final = ComputeClass(id="0" * 64, name="rented", kind="cuda")
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A whole run. One unit of a network's currency counts as one US dollar."""
+
+    hours: float
+    price: float
+
+    def __str__(self) -> str:
+        return f"{self.hours:,.1f} h, ${self.price:,.2f}"
+
+
+def estimate_job(request: JobRequest, plan: JobPlan) -> Estimate:
+    """Return the quote at its opening price, with the verifier and all fees."""
+    terms = plan_terms(plan, request.options, request.market)
+    price = total_cost(terms, terms.opening_price, request.market.fee_bps)
+    return Estimate(plan.seconds / 3600, price / 10**TEST_CURRENCY.decimals)
+
+
+def hourly_rate(card: Machine) -> float:
+    """Return what a worker with this card asks by default, in US dollars. To compare fairly, it is also the rent."""
+    return float(usual_hourly_price(flops=card.half_flops) / 10**TEST_CURRENCY.decimals)
+
+
+def estimate_rent(request: JobRequest, card: Machine = MACHINES["24gb"]) -> Estimate:
+    """Return the plan of a local run on the same model and data, with one replica, native kernels and no verifier."""
+    options = replace(request.options, replicas=1, compute_class=None)
+    run = PreparedRun(request=replace(request, options=options), source=RunSources(), data=b"")
+    with (
+        patch.object(local, "local_devices", return_value=("cuda",)),
+        patch.object(local, "_choose_class", return_value=_NATIVE),
+        patch.object(local, "measure_hardware", return_value=card),
+        patch.object(local, "measure_disk_speed", return_value=card.disk_speed),
+        patch.object(local, "complete_plan", _plan_without_data),
+    ):
+        hours = local.plan_locally(run).seconds / 3600
+    return Estimate(hours, hours * hourly_rate(card))
+
+
+def _plan_without_data(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
+    return TrainPlan(**vars(run), spec=spec, answer_bytes=0)

@@ -1,0 +1,62 @@
+"""Honest training on the rounds that a job has recorded, against which its result is compared."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.episodes import MakeResponder
+from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import train_pipeline_step
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.train.rewards.responder import EnvironmentResponder
+from testbed.rounds import train_round
+
+
+def train_on_records(
+    spec: JobSpec,
+    corpus: Corpus,
+    records: Sequence[RoundRecord],
+    stages: Sequence[Stage],
+    make_responder: MakeResponder = EnvironmentResponder,
+) -> list[Checkpoint]:
+    """Return the state of each stage that honest workers reach with the rounds of these records."""
+    config = training_config(spec)
+    states = [Checkpoint.initial(model, spec.seed, local_steps=spec.training.local_steps) for model in stages]
+    for parent, record in pairwise(records):
+        plan = plan_round(record.job, spec, parent, record.parent)
+        batches = []
+        for replica in plan.replicas:
+            stop = record.cursors[replica.replica]
+            batches += [
+                train_batch(spec, corpus, replica.replica, cursor, steps=stop - cursor, position=replica.position)
+                for cursor in range(replica.cursor, stop, config.local_steps)
+            ]
+        if not spec.round_kind.merges_updates:
+            for position, batch in enumerate(batches, plan.recorded_steps):
+                states, _ = train_pipeline_step(
+                    stages, states, batch, config=config, position=position, make_responder=make_responder
+                )
+        elif batches:
+            trained = train_round(
+                stages,
+                states,
+                batches,
+                config=config,
+                position=plan.recorded_steps,
+                common_rows=corpus.train,
+                make_responder=make_responder,
+            )
+            states = list(trained.checkpoints)
+    return states
+
+
+def build_stages(spec: JobSpec) -> list[StageModel]:
+    num_stages, portable = spec.parallelism.stages, spec.compute_class.kind == "portable"
+    return [StageModel(spec.model, stage, num_stages, portable=portable) for stage in range(num_stages)]

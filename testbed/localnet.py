@@ -1,0 +1,122 @@
+"""A real local chain for tests. Each test deploys its own contracts, but all tests of a process share the clock."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.process import HOST, ServerProcess
+from sentinel_market.protocol.signing import SigningKey
+from testbed.local_chain import LocalChain
+from testbed.ports import find_free_port
+
+UNIT = 10**18
+"""One TEST in base units."""
+WALLET = 10_000
+"""A party has this many TEST in its wallet, besides its stake."""
+HOT_KEY_LIMIT = 2**128 - 1
+_MANIFEST_OPTIONS = ("contact_seconds", "gas_price", "storage_price")
+
+
+def new_key() -> SigningKey:
+    return SigningKey(secrets.token_bytes(32))
+
+
+@dataclass(frozen=True)
+class Party:
+    """An account with a registered hot key. `chain` sends with the hot key, and `cold_chain` as the account."""
+
+    key: SigningKey
+    cold_key: SigningKey
+    chain: ChainClient
+    cold_chain: ChainClient
+
+    @property
+    def account(self) -> str:
+        return self.cold_key.address
+
+
+class TestNetwork:
+    """One deployment. It has no verifiers until the test admits some."""
+
+    __test__ = False
+
+    def __init__(self, chain: LocalChain, network: Network, owner_key: SigningKey) -> None:
+        self.chain = chain
+        self.network = network
+        self.reader = ChainClient.connect(network)
+        self._owner_key = owner_key
+
+    @cached_property
+    def owner(self) -> Party:
+        """The owner of the registry. Its transactions go through `cold_chain`."""
+        return self.party(cold_key=self._owner_key)
+
+    def admit(self, *parties: Party) -> None:
+        """Admit parties as verifiers. A party that is admitted already, or was removed, is skipped."""
+        registry = self.reader.registry
+        for party in parties:
+            if not registry.is_admitted(party.account) and not registry.was_removed(party.account):
+                self.chain.admit(self.network, party.account)
+
+    def remove(self, verifier: Party) -> None:
+        self.owner.cold_chain.registry.remove(verifier.account)
+
+    def verifier(self) -> Party:
+        """Make an admitted party without stake."""
+        party = self.party()
+        self.admit(party)
+        return party
+
+    def party(self, stake: int = 0, *, cold_key: SigningKey | None = None) -> Party:
+        """Make a funded party with `stake` base units of free stake. Its hot key may reserve any amount."""
+        cold_key, key = cold_key or new_key(), new_key()
+        amounts = {cold_key.address: WALLET * 10**self.network.decimals + stake}
+        self.chain.fund(self.network, gas=[cold_key.address, key.address], amounts=amounts)
+        cold_chain = ChainClient.connect(self.network, key=cold_key)
+        cold_chain.vault.set_hot_key(key.address, HOT_KEY_LIMIT)
+        if stake:
+            cold_chain.vault.deposit(stake)
+        return Party(key, cold_key, ChainClient.connect(self.network, key=key), cold_chain)
+
+    def advance_time(self, seconds: int) -> None:
+        self.chain.advance_time(seconds)
+
+
+@dataclass(frozen=True)
+class LocalNet:
+    """A running Hardhat node."""
+
+    url: str
+    chain: LocalChain
+    node: ServerProcess
+
+    def deploy(self, **options: Any) -> TestNetwork:
+        """Deploy new contracts, with a minimum stake of 2 TEST, and slots that can be left after a second.
+
+        The options are those of `LocalChain.deploy`, such as `grace_period`, and the manifest's `contact_seconds`,
+        `gas_price` and `storage_price`.
+        """
+        manifest = {name: options.pop(name) for name in _MANIFEST_OPTIONS if name in options}
+        defaults = {"min_stake": 2 * 10 ** options.get("decimals", 18), "min_hold_period": 1}
+        owner_key = new_key()
+        self.chain.give_gas(owner_key.address)
+        network = self.chain.deploy(owner=owner_key.address, **(defaults | options))
+        return TestNetwork(self.chain, replace(network, poll_seconds=0.25, **manifest), owner_key)
+
+
+@contextmanager
+def run_localnet(folder: Path, port: int | None = None) -> Iterator[LocalNet]:
+    """Start a node, and stop it at the end."""
+    port = port or find_free_port()
+    with start_hardhat_node(port, folder / "node.log") as node:
+        url = f"http://{HOST}:{port}"
+        yield LocalNet(url, LocalChain([url]), node)

@@ -1,0 +1,790 @@
+"""A job in memory, in which a test scripts the workers and moves the clock. Its verifiers run the real loop.
+
+    job = start_job(stages=2)                      # a fixture; all slots are claimed, and the round has begun
+    job.train(2)                                   # two honest steps, which the verifiers check
+    job.train(lies={0: ("activation", scale(2))})  # a false one
+    job.wait(60)                                   # a minute passes
+    job.findings, job.records, job.dropped         # the outcome
+
+With `portable_steps`, the job is mixed, and the workers of `portable_slots` take the portable class.
+
+In GRPO, `job.submitter` answers with `make_responder`. A step stops at an open question, and `train` begins it again.
+
+Steps are real, on a tiny model in this process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Executor, Future
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection, StartSection, shard_bytes
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.payloads import encode_update, save_output
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import (
+    Update,
+    compute_update,
+    run_passes,
+    with_activations,
+    with_output_gradients,
+)
+from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.engine.values.completions import Completions
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.node.catch_up import CheckpointSource
+from sentinel_market.node.evidence import pull_evidence
+from sentinel_market.node.exchange import RemoteResponder
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.protocol.causes import Trigger
+from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
+from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
+from sentinel_market.protocol.messages import (
+    AnswerMessage,
+    AuditMessage,
+    DivergedMessage,
+    FindingMessage,
+    LinkMessage,
+    Message,
+    QualifyingStepMessage,
+    QuestionMessage,
+    ReportMessage,
+    Signed,
+    TensorMessage,
+    UpdateMessage,
+    VoteMessage,
+    encode_metrics,
+    sign_message,
+)
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.protocol.status import State
+from sentinel_market.submitter.answering import Answerer
+from sentinel_market.train.rewards.responder import EnvironmentResponder
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
+from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
+from sentinel_market.verification.judge import Ruling, judge_evidence
+from sentinel_market.verification.ledger import AuditLedger, AuditTally, is_convicted
+from sentinel_market.verification.proofs import derive_audit_key, open_proof
+from sentinel_market.verification.qualifying import compute_qualifying_claim
+from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
+from testbed.models import ANSWERING_KEY, chats, make_job_spec, with_corpus
+from verifier.jobs.loop import JobVerifier
+from verifier.rounds.votes import IdleJobVoter
+from verifier.steps.checker import StepChecker
+from verifier.steps.context import JobContext
+from verifier.steps.inbox import fetch_spooled
+from verifier.steps.proofs import ProofStore
+from verifier.steps.qualifying import QualifyingSteps
+
+M = TypeVar("M", bound=Message)
+StartJob = Callable[..., "ScriptedJob"]
+"""The type of the fixtures `post_job` and `start_job`."""
+Lie = tuple[str, Callable[[Tensor], Tensor]]
+"""The output to falsify (`gradient`, `activation`, `input_gradient` or a field of `Completions`), and the change."""
+
+ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
+PRICE = 1000
+FIRST = LeaseId(0, 1)
+
+
+def scale(factor: float) -> Callable[[Tensor], Tensor]:
+    return lambda tensor: tensor * factor
+
+
+def overflow(_: Tensor) -> Tensor:
+    raise NonFiniteError("it overflows")
+
+
+SMALL_LIE: Mapping[int, Lie] = {0: ("gradient", scale(1.01))}
+"""Only an audit finds it."""
+
+
+@cache
+def _key(number: int) -> SigningKey:
+    return SigningKey(number.to_bytes(32, "big"))
+
+
+_build_model = cache(StageModel)
+_chats = cache(chats)
+
+
+class LocalStage(Stage):
+    """A stage in this process, in place of a `RemoteStage`.
+
+    Attributes:
+        lie: Changes its outputs while it is set.
+        num_runs: The computations so far. At a verifier, each is an audit or an evaluation.
+        seconds_per_run: Each adds this to `compute_seconds`.
+    """
+
+    def __init__(self, spec: JobSpec, stage: int) -> None:
+        options = {"portable": True} if spec.compute_class.is_portable else {}
+        self._model = model = _build_model(spec.model, stage, spec.parallelism.stages, **options)
+        super().__init__(model.section, stage, model.num_stages, model.specs)
+        self.process = SimpleNamespace(spec=spec)
+        self.lie: Lie | None = None
+        self.num_runs = 0
+        self.seconds_per_run = self.compute_seconds = 0.0
+
+    def load_weights(self, weights: Tensor) -> None:
+        self.num_runs += 1
+        self.compute_seconds += self.seconds_per_run
+        self._model.load_weights(weights)
+
+    def load_reference(self, weights: Tensor) -> None:
+        self._model.load_reference(weights)
+
+    def sample(self, *args: Any) -> tuple[Tensor, Tensor]:
+        return self._model.sample(*args)
+
+    def compute_completions(self, *args: Any, **kwargs: Any) -> Completions:
+        completions = super().compute_completions(*args, **kwargs)
+        return replace(completions, **{kind: self._falsify(kind, value) for kind, value in vars(completions).items()})
+
+    def accumulated_gradient(self) -> Tensor:
+        return self._model.accumulated_gradient()
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        return self._model.step_locally(lr, config)
+
+    def compute_layer_gradient(self, *args: Any) -> Tensor:
+        return self._model.compute_layer_gradient(*args)
+
+    def pause_local_steps(self) -> None:
+        self._model.pause_local_steps()
+
+    def resume_local_steps(self) -> None:
+        self._model.resume_local_steps()
+
+    def read_weights(self) -> Tensor:
+        return self._model.read_weights()
+
+    def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+        return self._falsify("gradient", super().compute_pseudo_gradient(weights))
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return self._falsify("gradient", super().compute_gradient(config))
+
+    def run_microbatches(self, *args: Any) -> list[MicrobatchOutput]:
+        kinds = ("activation", "input_gradient")
+        return [
+            replace(output, **{kind: self._falsify(kind, getattr(output, kind)) for kind in kinds})
+            for output in self._model.run_microbatches(*args)
+        ]
+
+    def _falsify(self, kind: str, tensor: Any) -> Any:
+        return self.lie[1](tensor) if self.lie and self.lie[0] == kind and tensor is not None else tensor
+
+
+class SteppedSession(JobSession):
+    """A session without threads. `sync` does their work once, and `wait` calls `on_wait` for the seconds that pass."""
+
+    on_wait: Callable[[], float]
+
+    def sync(self) -> None:
+        self.snapshot = poll_job(self.participant.chain, self.job_id, self.spec, previous=self.snapshot)
+        self.feed.forget_recorded(self.snapshot.plan.cursors)
+        with suppress(CoordinatorUnavailableError):
+            self.feed.poll()
+            while not self.outbox.is_empty(self.feed.id):
+                self.outbox.upload_next(self.feed.id, is_urgent=True)
+                self.outbox.upload_next(self.feed.id)
+                self.feed.poll()
+
+    def wait(self) -> float:
+        self.sync()
+        seconds = self.on_wait()
+        self.sync()
+        return seconds
+
+
+class ReplayQueue(Executor):
+    """Stands in for the thread that replays a swarm's draws. Each poll finishes a replay, unless `is_held`."""
+
+    def __init__(self) -> None:
+        self.is_held = False
+        self.waiting: list[tuple[Future[Any], Callable[[], Any]]] = []
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self.waiting.append((Future(), partial(function, *args, **kwargs)))
+        return self.waiting[-1][0]
+
+    def run(self) -> None:
+        """Finish the replays that have started."""
+        while self.waiting:
+            outcome, replay = self.waiting.pop(0)
+            if outcome.cancelled():
+                continue
+            try:
+                outcome.set_result(replay())
+            except Exception as error:  # noqa: BLE001 (the loop reads it)
+                outcome.set_exception(error)
+
+
+class Verifier:
+    """A `JobVerifier` that runs only during `poll`.
+
+    Attributes:
+        is_active: Whether its loop goes on. A test clears it to stop the verifier.
+        is_busy: While it is set, the verifier only renews its status, as in a long audit.
+    """
+
+    def __init__(self, job: ScriptedJob, participant: Participant, *, audit_seconds: float = 0.0) -> None:
+        self.participant = participant
+        self._storage = job.storage
+        self.stages_by_class = job.build_stages_by_class()
+        self.stages = self.stages_by_class[job.spec.compute_class.id]
+        self.session = SteppedSession(participant, JOB, job.spec)
+        self.presence = Presence(participant, JOB, "verifier")
+        self.presence.set("working")
+        self.presence.renew()
+        qualifying_steps = QualifyingSteps(participant.directory / JOB / "qualifying_steps", job.spec)
+        self.replays = ReplayQueue()
+        self.context = JobContext(
+            session=self.session,
+            presence=self.presence,
+            corpus=job.open_corpus(partial(fetch_spooled, self.session)),
+            process=SimpleNamespace(
+                stages=self.stages,
+                stages_by_class=self.stages_by_class,
+                describe_mismatch=lambda: "Compare the machines.",
+            ),
+            checker=StepChecker(
+                job.spec,
+                self.stages_by_class,
+                qualifying_steps,
+                folder=participant.directory / JOB / "audits",
+                proofs=ProofStore(self.session),
+            ),
+            qualifying_steps=qualifying_steps,
+            audit_seconds=audit_seconds,
+            replay_thread=self.replays,
+        )
+        self.loop = JobVerifier(self.context)
+        self.is_active = True
+        self.is_busy = False
+
+    @property
+    def num_runs(self) -> list[int]:
+        """The computations of each stage so far."""
+        return [stage.num_runs for stage in self.stages]
+
+    def poll(self, seconds: float) -> None:
+        """Run the loop up to its next wait, which takes these seconds."""
+        waits = [seconds]
+        self.session.on_wait = waits.pop
+        self.presence.renew()
+        if self.is_busy:
+            return
+        self.session.sync()
+        for _ in range(200):
+            if not (waits and self.is_active):
+                break
+            self.is_active = self.loop.advance()
+        else:
+            raise AssertionError("the verifier never waits")
+        if not self.replays.is_held:
+            self.replays.run()
+        self.presence.renew()
+        for thread in threading.enumerate():
+            if (
+                thread.name == "checkpoint upload"
+                and self._storage.max_blob_bytes is None
+                and not self._storage.is_down
+            ):
+                thread.join()
+
+
+@dataclass
+class _Run:
+    states: list[Checkpoint]
+    cursor: int
+    previous: list[str]
+
+
+class ScriptedJob:
+    """A posted job. Unless `settings` say otherwise, it has 100 steps in rounds of 4, and no step is drawn.
+
+    Attributes:
+        parties: The participants of its verifiers, in the order of the terms.
+        verifiers: Their loops, from `start` on.
+        workers: The participant of each lease.
+        worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
+        worker_reasons: The reason in each of those statuses, if any.
+        portable_slots: The slots of a mixed job whose workers compute and sign in the portable class.
+        submitter: In GRPO, it answers in each poll. A test sets it to None while the submitter is away.
+        submitter_error: The error with which the submitter has stopped, if any.
+    """
+
+    def __init__(
+        self,
+        model: ModelSection,
+        directory: Path,
+        *,
+        num_verifiers: int = 1,
+        audit: Any = "sample",
+        num_audits: int = 0,
+        lag: int = 1,
+        seed: int = 0,
+        rounds: RoundsSection = ROUNDS,
+        corpus: Corpus | None = None,
+        compute_class: ComputeClass | None = None,
+        start_states: Sequence[Checkpoint] = (),
+        portable_steps: int = 0,
+        portable_slots: Collection[int] = (),
+        make_responder: Callable[..., EnvironmentResponder] = EnvironmentResponder,
+        **settings: Any,
+    ) -> None:
+        self.corpus = corpus or _chats()
+        settings = {"steps": 100, "batch_size": 2, "microbatch_size": 2, "eval_sequences": 0} | settings
+        spec = with_corpus(make_job_spec(replace(model, name="tiny"), **settings), self.corpus)
+        start_blobs = with_manifest([state.to_bytes() for state in start_states]) if start_states else []
+        self.spec = spec = replace(
+            spec,
+            seed=seed,
+            rounds=rounds,
+            answering_key=ANSWERING_KEY.address if spec.training.sampling else "",
+            verification=VerificationSection(audit=audit, num_audits=num_audits, lag=lag),
+            compute_class=compute_class or spec.compute_class,
+            portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
+            if portable_steps
+            else None,
+            start=StartSection(checkpoint=digest_blob(start_blobs[-1]) if start_blobs else ""),
+        ).checked()
+        self.clock = ManualClock()
+        self.storage = Storage(spec, self.clock)
+        self.storage.blobs.update((digest_blob(blob), blob) for blob in start_blobs)
+        self._directory = directory
+        accounts = sorted((_key(number + 1) for number in range(num_verifiers)), key=lambda key: key.address.lower())
+        terms = Terms(
+            job_file=spec.digest(),
+            stages=spec.parallelism.stages,
+            replicas=spec.parallelism.replicas,
+            steps=spec.training.steps,
+            threshold=num_verifiers // 2 + 1,
+            deadline=10**6,
+            verifiers=tuple(account.address for account in accounts),
+            stake=100 * PRICE,
+            **dict.fromkeys(("verifier_price", "opening_price", "highest_price", "deposit"), PRICE),
+            **dict.fromkeys(("auction_period", "start_fee", "storage_fee"), 0),
+        )
+        self.chain = MemoryChain(terms, self.clock)
+        if portable_steps:
+            self.chain.network = replace(self.chain.network, slashing_classes=(portable_class().id,))
+        self.cold_keys = {key.address: key for key in accounts}
+        self.parties = [self.add_participant(account.address) for account in accounts]
+        self.verifiers: list[Verifier] = []
+        self.workers: dict[LeaseId, Participant] = {}
+        self.worker_states: dict[LeaseId, State] = {}
+        self.worker_reasons: dict[LeaseId, str] = {}
+        self.portable_slots = set(portable_slots)
+        self._stages_by_class = self.build_stages_by_class()
+        self._stages = self._stages_by_class[spec.compute_class.id]
+        self._runs: dict[str, _Run] = {}
+        self.make_responder = make_responder
+        self.submitter: Answerer | None = None
+        self.submitter_error: RewardError | None = None
+        if spec.training.sampling:
+            self.restart_submitter()
+
+    def restart_submitter(self) -> None:
+        self.submitter = Answerer(
+            self.chain,
+            JOB,
+            self.spec,
+            coordinator=MemoryCoordinator(self.storage, ANSWERING_KEY.address),
+            key=ANSWERING_KEY,
+            corpus=self.corpus,
+            make_responder=self.make_responder,
+        )
+
+    def answer(self) -> None:
+        """Let the submitter answer the open questions, unless it is away."""
+        try:
+            if self.submitter:
+                self.submitter.serve(0)
+        except RewardError as error:
+            self.submitter, self.submitter_error = None, error
+
+    def open_corpus(self, fetch_blob: Callable[..., bytes | None]) -> Corpus:
+        """Return the data as a participant has it, who downloads its shards with this function."""
+        if not self.corpus.shards and not self.spec.training.sampling:
+            return self.corpus
+        fetch = partial(fetch_blob, max_bytes=shard_bytes(self.corpus.seq_len))
+        return read_corpus(self.spec, self.corpus.to_bytes(), fetch)
+
+    def build_stages(self) -> list[LocalStage]:
+        return [LocalStage(self.spec, stage) for stage in range(self.spec.parallelism.stages)]
+
+    def build_stages_by_class(self) -> dict[str, list[LocalStage]]:
+        indices = range(self.spec.parallelism.stages)
+        return {spec.compute_class.id: [LocalStage(spec, stage) for stage in indices] for spec in self.spec.by_class}
+
+    def find_spec(self, lease: LeaseId) -> JobSpec:
+        """Return the job in the class that a worker takes now."""
+        return self.spec.by_class[-1 if lease.slot in self.portable_slots else 0]
+
+    def add_participant(self, account: str | None = None) -> Participant:
+        """Return a participant with a new hot key, and enough stake for a slot."""
+        number = len(self.chain.hot_keys)
+        key, account = _key(100 + number), account or _key(200 + number).address
+        self.chain.hot_keys[account], self.chain.stakes[account] = key.address, self.chain.terms.stake
+        return Participant(
+            chain=self.chain,
+            coordinator=MemoryCoordinator(self.storage, key.address),
+            key=key,
+            account=account,
+            directory=self._directory / account,
+            clock=self.clock,
+        )
+
+    def accept(self) -> None:
+        voters = [IdleJobVoter(party, JOB, self.spec) for party in self.parties]
+        for voter in (*voters, voters[0]):
+            voter.advance()
+
+    def start(self) -> ScriptedJob:
+        """Accept the job, fill its slots, and let the verifiers record the first roster."""
+        self.accept()
+        for slot in range(self.chain.terms.stages * self.chain.terms.replicas):
+            self.claim(slot)
+        self.verifiers = [Verifier(self, party) for party in self.parties]
+        self.settle()
+        return self
+
+    def restart_verifier(self, number: int = 0, **options: Any) -> Verifier:
+        """Replace a verifier's loop by a new one with the same key and disk."""
+        self.verifiers[number] = Verifier(self, self.parties[number], **options)
+        return self.verifiers[number]
+
+    def claim(self, slot: int = 0, worker: Participant | None = None, *, qualifies: bool = True) -> LeaseId:
+        """Let a worker claim a slot. In a swarm it also posts its qualifying step, if it `qualifies`."""
+        worker = worker or self.add_participant()
+        lease = self.chain.claim_slot(JOB, slot, worker.account)
+        self.workers[lease], self.worker_states[lease] = worker, "working"
+        if self.spec.round_kind.qualifies_newcomers and qualifies:
+            self.qualify(lease)
+        return lease
+
+    def qualify(self, lease: LeaseId, lie: Lie | None = None) -> None:
+        """Post the qualifying step of a swarm's newcomer."""
+        spec = self.find_spec(lease)
+        stage = self._stages_by_class[spec.compute_class.id][lease.slot % len(self._stages)]
+        stage.lie = lie
+        claim = compute_qualifying_claim(stage, spec, self.corpus)
+        digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
+        self.post(self.workers[lease], QualifyingStepMessage(job=JOB, worker=lease, claim=digests))
+
+    def leave(self, lease: LeaseId = FIRST) -> None:
+        """Let a worker leave its slot, however short its hold was."""
+        self.chain.deployment.min_hold_period = 0
+        self.chain.leave_slot(JOB, lease)
+        self.settle()
+
+    def settle(self) -> None:
+        """Run the verifiers until they have nothing left to do. No time passes."""
+        quiet_polls = 0
+        while quiet_polls < (3 if self.spec.is_swarm else 2):
+            before = len(self.storage.feed), len(self.records)
+            self._poll(0.0)
+            quiet_polls = quiet_polls + 1 if (len(self.storage.feed), len(self.records)) == before else 0
+
+    def wait(self, seconds: int) -> None:
+        """Let time pass, with a poll of each verifier in each second."""
+        for _ in range(seconds):
+            self.clock.advance(1)
+            self._poll(1.0)
+        self.settle()
+
+    def wait_for_record(self, limit: int = 600) -> int | None:
+        """Return the seconds until the next record, or None if there is none within the limit."""
+        num_records = len(self.records)
+        for seconds in range(1, limit + 1):
+            self.clock.advance(1)
+            self._poll(1.0)
+            if len(self.records) > num_records:
+                self.settle()
+                return seconds
+        return None
+
+    def _poll(self, seconds: float) -> None:
+        for lease, state in self.worker_states.items():
+            send_status(self.workers[lease], JOB, "worker", state, self.worker_reasons.get(lease, ""))
+        self.answer()
+        for verifier in self.verifiers:
+            if verifier.is_active:
+                verifier.poll(seconds)
+
+    def train(
+        self,
+        steps: int = 1,
+        *,
+        replica: int = 0,
+        local_steps: int | None = None,
+        lies: Mapping[int, Lie] | None = None,
+        change: Callable[[Any], Message | None] = lambda message: message,
+        settle: bool = True,
+    ) -> list[Checkpoint]:
+        """Let a replica's workers publish their next steps, and return the state that they have reached.
+
+        Args:
+            local_steps: The worker stops after this many local steps. By default it takes all.
+            lies: The lie of each stage that cheats in these steps.
+            change: Returns the message to sign in place of each honest one, or None to withhold it.
+            settle: Whether the verifiers then check the steps.
+        """
+        plan = self.snapshot.plan
+        (own,) = (other for other in plan.replicas if other.replica == replica)
+        if own.run not in self._runs:
+            self._runs[own.run] = _Run(self.rebuild(), own.cursor, list(own.previous))
+        run = self._runs[own.run]
+        spec = self.find_spec(own.members[0])
+        stages = self._stages_by_class[spec.compute_class.id]
+        for stage in stages:
+            stage.lie = (lies or {}).get(stage.stage)
+        for _ in range(steps):
+            batch = train_batch(spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
+            with suppress(_OpenQuestionError):
+                _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
+                run.cursor += batch.num_steps
+        if settle:
+            self.settle()
+        return list(run.states)
+
+    def train_round(
+        self, *, skip: Collection[LeaseId] = (), lies: Mapping[LeaseId, Lie] | None = None, settle: bool = True
+    ) -> None:
+        """Let all replicas of a swarm publish their updates. The workers in `skip` withhold all their messages."""
+        for own in self.snapshot.plan.replicas:
+            self.train(
+                replica=own.replica,
+                lies={stage: (lies or {}).get(member) for stage, member in enumerate(own.members)},
+                change=lambda message: None if message.worker in skip else message,
+                settle=False,
+            )
+        if settle:
+            self.settle()
+
+    def post(self, sender: Participant, message: M) -> Signed[M]:
+        signed = sign_message(sender.key, message)
+        # Scripts write blobs straight into the storage, on behalf of the sender.
+        self.storage.uploads.update((signed.signer, digest) for digest in message.blobs)
+        sender.coordinator.post_message(JOB, signed.envelope)
+        return signed
+
+    def accuse(self, sender: Participant, worker: LeaseId = FIRST, *, cursor: int = 0) -> None:
+        """Post a finding about a worker's step in the current run, and let the verifiers act on it."""
+        plan = self.snapshot.plan.find_replica(worker)
+        step = {"accused": worker, "run": plan.run, "replica": plan.replica, "cursor": cursor}
+        self.post(sender, FindingMessage(job=JOB, **step, trigger=Trigger.RULE, details="", reason="", evidence=None))
+        self.settle()
+
+    def rebuild(self) -> list[Checkpoint]:
+        """Return the newest record's state, as a new worker gets it from the coordinator."""
+        source = CheckpointSource(MemoryCoordinator(self.storage, ""), JOB, self.spec)
+        return [source.rebuild(stage, self.chain.iter_records(self.chain.get_job())) for stage in self._stages]
+
+    def judge_reports(self) -> list[Ruling]:
+        """Return a judge's ruling on each report so far."""
+        rulings = []
+        for message in self.messages(ReportMessage):
+            folder = self._directory / "cases" / message.report.evidence
+            pull_evidence(self.chain, self.parties[0].coordinator, message.report, folder)
+            rulings.append(judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage))))
+        return rulings
+
+    def forge(self, replica: int, weights: Tensor, change: Tensor, *, steps: int) -> None:
+        """Publish a change of weights as a replica's update of this many local steps, without computing any."""
+        (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
+        config = training_config(self.spec)
+        batch = train_batch(self.spec, self.corpus, replica, own.cursor, steps=steps, position=own.position)
+        update = Update((), quantize_gradient(change, config.bits), step_losses=torch.ones(batch.num_steps))
+        run = _Run([Checkpoint.from_weights(weights)], own.cursor, list(own.previous))
+        step = _ScriptedStep(self, own, run, lambda message: message)
+        step.send_update(self._stages[0], batch, replace(update, secret=bytes(32)))
+
+    def read_blob(self, digest: str) -> bytes:
+        return self.storage.blobs[digest]
+
+    def messages(self, kind: type[M]) -> list[M]:
+        return [signed.message for signed in self.storage.feed if isinstance(signed.message, kind)]
+
+    @property
+    def snapshot(self) -> JobSnapshot:
+        return poll_job(self.chain, JOB, self.spec, previous=None)
+
+    @property
+    def records(self) -> list[RoundRecord]:
+        return self.chain.records
+
+    @property
+    def findings(self) -> list[FindingMessage]:
+        return self.messages(FindingMessage)
+
+    @property
+    def reported(self) -> list[LeaseId]:
+        return [message.report.accused for message in self.messages(ReportMessage)]
+
+    @property
+    def failure(self) -> str:
+        """The sentence with which the newest vote ends the job early."""
+        assert self.last_vote.failure is not None
+        return self.last_vote.failure.describe()
+
+    @property
+    def last_vote(self) -> VoteMessage:
+        """The first vote for the newest record."""
+        return next(vote for vote in self.messages(VoteMessage) if vote.record == self.records[-1])
+
+    @property
+    def dropped(self) -> set[LeaseId]:
+        return {lease for record in self.records for lease in record.dropped}
+
+    @property
+    def uploaded_steps(self) -> set[int]:
+        """The steps of the trained checkpoints whose tensors the coordinator holds."""
+        blobs = self.storage.blobs
+        return {
+            sum(record.cursors)
+            for record in self.records
+            if any(record.cursors)
+            and record.checkpoint in blobs
+            and blobs.keys() >= set(CheckpointManifest.from_bytes(blobs[record.checkpoint]).stages)
+        }
+
+    def list_proven(self, lease: LeaseId = FIRST) -> list[int]:
+        """Return the cursors of a worker's updates for which the feed has a proof, in ascending order."""
+        updates = [open_proof(proof).message for proof in self.messages(AuditMessage) if proof.signature]
+        return sorted(update.cursor for update in updates if update.worker == lease)
+
+    def tally_audits(self) -> list[AuditTally]:
+        """Return each verifier's owed and proven audits, as if all were due."""
+        terms = self.chain.terms
+        ledger = AuditLedger(JOB, self.spec, terms.verifiers, terms.threshold)
+        for record in self.records:
+            ledger.add_record(record, self.chain.block_hash)
+        for link in self.messages(LinkMessage):
+            ledger.add_link(link)
+        for proof in self.messages(AuditMessage):
+            ledger.add_proof(proof, open_proof(proof))
+        convicted = [lease for lease in self.workers if is_convicted(self.chain.get_lease(JOB, lease), terms.threshold)]
+        return ledger.tally(convicted, due_records=len(self.records))
+
+    def paid_steps(self, lease: LeaseId = FIRST) -> int:
+        return sum(work.steps for record in self.records for work in record.work if work.worker == lease)
+
+
+def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
+    """Return the digest by which a record names this state."""
+    return digest_blob(CheckpointManifest(stages=tuple(digest_blob(state.to_bytes()) for state in states)).to_bytes())
+
+
+class _OpenQuestionError(Exception):
+    pass
+
+
+@dataclass
+class _ScriptedStep:
+    """One step of all stages of a replica, with the messages that `worker.run` and `worker.link` send."""
+
+    job: ScriptedJob
+    replica: ReplicaPlan
+    run: _Run
+    change: Callable[[Any], Message | None]
+
+    def publish(self, stages: Sequence[LocalStage], batch: Batch, position: int) -> None:
+        spec, states = self.job.find_spec(self.replica.members[0]), self.run.states
+        config = training_config(spec)
+        batches = [batch]
+        outputs: Sequence[MicrobatchOutput] = ()
+        try:
+            for model in stages[:-1]:
+                outputs = run_passes(model, states[model.stage].weights, batches[-1], config=config)
+                self._send_tensors(model, "forward", batches[-1], outputs)
+                batches.append(with_activations(batches[0], [output.activation for output in outputs]))
+            for model in reversed(stages):
+                batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
+                state = states[model.stage]
+                exchange, weights = self.replica.exchange(self.run.cursor), digest_weights(state.weights)
+                responder = RemoteResponder(
+                    JOB, spec, exchange, weights=weights, ask=self._ask, worker=self.replica.members[0]
+                )
+                update = compute_update(
+                    model, state.weights, batch, config=config, make_responder=responder.begin, with_secret=True
+                )
+                if not spec.round_kind.merges_updates:
+                    state = apply_gradient(model, state, update.gradient, config=config, position=position)
+                outputs = update.outputs
+                if not model.is_first:
+                    self._send_tensors(model, "backward", batch, outputs)
+                self.send_update(model, batch, update, responder.signature)
+                states[model.stage] = state
+        except (NonFiniteError, RewardError):
+            self._send(DivergedMessage(**self._fields(model)))
+
+    def send_update(self, model: Stage, batch: Batch, update: Update, signature: str | None = None) -> None:
+        loss, metrics = encode_metrics(step_metrics(update, training_config(self.job.spec)))
+        fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
+        if update.secret:
+            fields["audit_key"] = derive_audit_key(update.secret, JOB, fields["worker"]).address
+        previous = self.run.previous[model.stage]
+        self.run.previous[model.stage] = self._send(
+            UpdateMessage(
+                **fields, previous=previous, loss=loss, metrics=metrics, scores_signature=signature, compute_ms=1
+            )
+        )
+
+    def _ask(self, question: QuestionMessage, blob: bytes) -> bytes:
+        self.job.storage.blobs[question.blob] = blob
+        self._send(question)
+        self.job.answer()
+        for answer in self.job.messages(AnswerMessage):
+            if answer.blob and (answer.exchange, answer.question) == (question.exchange, question.digest):
+                return self.job.read_blob(answer.blob)
+        raise _OpenQuestionError
+
+    def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:
+        for index, (microbatch, output) in enumerate(zip(batch.microbatches, outputs, strict=True)):
+            blob = save_output(output if direction == "forward" else replace(output, activation=None))
+            fields = self._describe(model, replace(batch, microbatches=(microbatch,)), Update((output,), None), blob)
+            self._send(TensorMessage(**fields, direction=direction, microbatch=index))
+
+    def _describe(self, model: Stage, batch: Batch, update: Update, blob: bytes) -> dict[str, Any]:
+        spec = self.job.find_spec(self.replica.members[0])
+        claim = StepClaim(self.run.states[model.stage].weights, batch, update)
+        digests = digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id)
+        self.job.storage.blobs[digest_blob(blob)] = blob
+        return self._fields(model) | {"claim": digests, "blob": digest_blob(blob)}
+
+    def _fields(self, model: Stage) -> dict[str, Any]:
+        replica, worker = self.replica, self.replica.members[model.stage]
+        return {"job": JOB, "worker": worker, "run": replica.run, "replica": replica.replica, "cursor": self.run.cursor}
+
+    def _send(self, message: Any) -> str:
+        worker = self.job.workers[message.worker]
+        changed = self.change(message)
+        return (sign_message(worker.key, message) if changed is None else self.job.post(worker, changed)).digest

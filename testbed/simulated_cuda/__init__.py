@@ -1,0 +1,41 @@
+"""A simulated CUDA device for the CPU build of torch.
+
+In a process that sees it, `torch.cuda.is_available()` is true, and tensors on `cuda` have real values, which the CPU's
+kernels compute. It refuses what CUDA refuses: mixed devices, `numpy()`, a CPU generator, use after a fork, and more
+memory than the card has. New memory holds NaN, and an asynchronous copy arrives only when something waits for it.
+A CUDA graph replays the kernels of its capture, in which nothing may wait for the device; see `graphs`.
+It says nothing about speed, about the bits of NVIDIA's kernels, or about Triton. `Gpu` lists its modes.
+
+Run a test on it. The arguments and the result must be picklable, so fixtures such as `monkeypatch` are out::
+
+    @on_gpu()
+    def test_a_step(lora: ModelSection) -> None:
+        stage = StageModel(lora, device="cuda")
+        with use_gpu(Gpu(other_rounding=True)):
+            ...
+
+    digest = call_on_gpu(Gpu(tensor_core_bits=20), compute_digest, "cuda")
+
+Start a program that sees it, as do all of that program's children::
+
+    subprocess.run(["sentinel", "doctor", "--device", "cuda"], env=gpu_environment(Gpu(memory_gib=12)))
+
+Run a model of true size. Its base weights need no files, see `product`::
+
+    @on_gpu(Gpu(has_values=False))
+    def test_memory() -> None:
+        with trace_kernels() as launches:
+            ...
+        assert torch.cuda.max_memory_allocated() < 24e9
+
+From a shell, `python -m testbed.simulated_cuda [--memory-gib 12 ...] COMMAND...` runs any command on it.
+
+The first use compiles a small library into `cache/`. Without a C++ compiler, or with a GPU build of torch, these
+functions skip the calling test, unless the environment has REQUIRE_SIMULATED_CUDA. This package's top level does not
+import torch, because the library has to be loaded first.
+"""
+
+from testbed.simulated_cuda.processes import call_on_gpu, gpu_environment, on_gpu
+from testbed.simulated_cuda.state import Gpu, Launch, Operand, trace_kernels, use_gpu
+
+__all__ = ["Gpu", "Launch", "Operand", "call_on_gpu", "gpu_environment", "on_gpu", "trace_kernels", "use_gpu"]

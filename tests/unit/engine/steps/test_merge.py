@@ -1,0 +1,181 @@
+"""The merge of a swarm's updates, and local steps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import read_replica_row, train_batch, training_config
+from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_updates
+from sentinel_market.engine.steps.step import compute_update, train_pipeline_step
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.engine.values.tensors import digest_tensors
+from sentinel_market.utils.errors import MalformedError, SpecError
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.evidence import decode_evidence, encode_evidence
+from testbed.models import chats, make_job_spec
+from testbed.rounds import train_round
+
+LOCAL = TrainingConfig(steps=100, learning_rate=0.1, local_steps=2, bits=32)
+
+
+def merge_changes(changes: list[Tensor], *, limit: float = 100.0, steps: list[int] | None = None) -> Tensor:
+    contributions = []
+    for change, weight in zip(changes, steps or [1] * len(changes), strict=True):
+        load = partial(quantize_gradient, change, 32)
+        contributions.append(Contribution(load, weight, load().norm, limit=limit))
+    return merge_updates(contributions, LOCAL, len(changes[0])).dequantize()
+
+
+@pytest.mark.slow
+def test_four_replicas_equal_one_with_four_times_the_batch(full: ModelSection) -> None:
+    settings = {"bits": 32, "max_grad_norm": 1e9, "microbatch_size": 2, "eps": 1e-4}
+    swarm = make_job_spec(full, replicas=4, steps=16, warmup_steps=8, batch_size=2, **settings)
+    single = make_job_spec(full, steps=4, warmup_steps=2, batch_size=8, **settings)
+    stages, corpus = [StageModel(full)], chats()
+    merged = alone = start = [Checkpoint.initial(stages[0], 0)]
+    for step in range(4):
+        batches = [train_batch(swarm, corpus, replica, step) for replica in range(4)]
+        merged = train_round(
+            stages, merged, batches, config=training_config(swarm), position=4 * step, common_rows=corpus.train
+        ).checkpoints
+        batch = train_batch(single, corpus, 0, step)
+        alone, _ = train_pipeline_step(stages, alone, batch, config=training_config(single), position=step)
+
+    assert (merged[0].weights - alone[0].weights).norm() < 1e-4 * (alone[0].weights - start[0].weights).norm()
+
+
+def test_a_change_is_clamped_by_element_and_then_to_the_upper_median_of_the_norms() -> None:
+    honest, spike = torch.full((256,), 0.5), torch.zeros(256)
+    spike[0] = 1e30
+
+    assert merge_changes([honest, spike], limit=1.0)[:2].tolist() == [0.75, 0.25]
+    assert merge_changes([honest, honest, honest, -2 * honest], limit=1.0).unique().tolist() == [0.25]
+
+
+def test_steps_weigh_in_the_mean_and_in_the_median() -> None:
+    slow, fast = torch.full((256,), 1.0), torch.full((256,), 4.0)
+
+    assert merge_changes([slow, slow, fast], steps=[1, 1, 6])[0] == (1 + 1 + 6 * 4) / 8
+    assert merge_changes([slow, fast, fast], steps=[6, 1, 1])[0] == 1
+
+
+@pytest.mark.parametrize("bits", [2, 4, 8, 32])
+@pytest.mark.parametrize("cores", [1, 3])
+def test_chunks_on_any_number_of_cores_give_the_bits_of_the_plain_formula(
+    bits: int, cores: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: cores)
+    monkeypatch.setattr("sentinel_market.engine.values.arrays._WINDOW_CHUNKS", 2)
+    update = quantize_gradient(torch.randn(2500 * 256), bits)
+    values = update.dequantize()
+    contributions = [Contribution(lambda: update, 3, limit=1.1), Contribution(lambda: update, 7)]
+    config = replace(LOCAL, bits=bits)
+    merged = merge_updates(contributions, config, update.size)
+
+    expected = quantize_gradient(values.clamp(-1.1, 1.1) * 0.3 + values * 0.7, config.merged_bits)
+    assert digest_tensors(merged.to_tensors()) == digest_tensors(expected.to_tensors())
+    assert update.norm == pytest.approx(float(values.double().norm()))
+
+
+def test_a_verifier_reads_single_rows_of_an_update_as_a_local_run_has_them(lora: ModelSection) -> None:
+    spec, corpus = make_job_spec(lora, replicas=2, local_steps=3, batch_size=2), chats()
+    tokens = [read_replica_row(spec, corpus, 1, 4, index)[0] for index in range(6)]
+
+    assert torch.equal(torch.stack(tokens), train_batch(spec, corpus, 1, 4).local_steps.tokens)
+
+
+def test_the_outer_optimizer_is_nesterov_momentum_and_the_last_round_has_no_look_ahead(lora: ModelSection) -> None:
+    model = StageModel(lora)
+    state = Checkpoint.initial(model, 0)
+    parameter = state.weights.clone()
+    optimizer = torch.optim.SGD([parameter], lr=1, momentum=OUTER_MOMENTUM, nesterov=True)
+    for start in (0, 4, 8):
+        parameter.grad = torch.randn(model.size)
+        change = quantize_gradient(parameter.grad.clone(), 32)
+        state = apply_merged(model, state, change, config=LOCAL, steps=range(start, start + 4))
+        optimizer.step()
+    torch.testing.assert_close(state.weights, parameter)
+
+    last = apply_merged(model, state, change, config=LOCAL, steps=range(96, 100))
+    assert torch.equal(last.weights, state.weights - change.dequantize())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("portable", [False, True])
+def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bool) -> None:
+    spec = make_job_spec(full, replicas=2, local_steps=5, bits=32, batch_size=2, max_grad_norm=0.1, eps=1e-4)
+    model, config = StageModel(full, portable=portable), training_config(spec)
+    weights, batch = model.initial_weights(0), train_batch(spec, chats(), 1, 5)
+    compute_update(model, weights, train_batch(spec, chats(), 0, 0, steps=1), config=config)
+    change = compute_update(model, weights, batch, config=config).gradient.dequantize()
+
+    model.load_weights(weights)
+    groups = [
+        {"params": [parameter], "weight_decay": config.weight_decay * layout.decay}
+        for parameter, layout in zip(model.trained_parameters, model.specs, strict=True)
+    ]
+    optimizer = torch.optim.AdamW(groups, betas=(config.beta1, config.beta2), eps=config.eps)
+    for step, lr in zip(batch.local_steps.batches(config), batch.local_steps.learning_rates(config), strict=True):
+        model.compute_outputs(step.microbatches, config, step.num_targets)
+        gradient = model.accumulated_gradient()
+        layers = {layout.layer for layout in model.specs}
+        assert len(layers) == full.num_layers + 2
+        for layer in layers:  # Each layer, the embedding and the head is clipped on its own.
+            norm = gradient[model.layer_slice(layer)].norm()
+            for parameter, layout in zip(model.trained_parameters, model.specs, strict=True):
+                if layout.layer == layer:
+                    parameter.grad *= min(1, config.max_grad_norm / len(layers) ** 0.5 / norm)
+        for group in optimizer.param_groups:
+            group["lr"] = lr
+        optimizer.step()
+        optimizer.zero_grad()
+
+    assert (weights - model.read_weights() - change).norm() < (0.05 if portable else 1e-3) * change.norm()
+
+
+@pytest.mark.slow
+def test_the_evidence_of_local_steps_replays_and_is_bounded(lora: ModelSection) -> None:
+    corpus = chats()
+    section = replace(lora, seq_len=corpus.seq_len)
+    spec = make_job_spec(section, replicas=2, local_steps=2, batch_size=2, steps=600)
+    model, config, batch = StageModel(section), training_config(spec), train_batch(spec, corpus, 1, 4)
+    weights = model.initial_weights(0)
+    claim = StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
+
+    def decode(**changes: Any) -> StepClaim:
+        changed = replace(claim, batch=replace(batch, local_steps=replace(batch.local_steps, **changes)))
+        return decode_evidence(encode_evidence(changed), model, config)
+
+    assert audit_claim(model, decode(), config).passed
+    assert not audit_claim(model, decode(position=500), config).passed
+    tokens, targets = batch.local_steps.tokens, batch.local_steps.targets
+    for changes in (
+        {"position": -1},
+        {"tokens": tokens.repeat(2, 1), "targets": targets.repeat(2, 1)},
+        {"tokens": tokens[:3]},
+        {"position": 600},
+        {"targets": torch.full_like(targets, -100)},
+        {"targets": targets + 10**6},
+    ):
+        with pytest.raises(MalformedError):
+            decode(**changes)
+
+
+@pytest.mark.parametrize(
+    ("options", "way_out"),
+    [({"replicas": 1}, "--replicas 2"), ({"stages": 2}, "--stages 1")],
+)
+def test_local_steps_that_cannot_work_are_refused(lora: ModelSection, options: dict[str, Any], way_out: str) -> None:
+    with pytest.raises(SpecError, match=way_out):
+        make_job_spec(lora, **{"replicas": 2, "local_steps": 2} | options).checked()

@@ -1,0 +1,142 @@
+"""An option is declared once, and its validation, flag, help and inheritance follow from that."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Annotated, Any
+
+import click
+import pytest
+from click.testing import CliRunner
+from pydantic import Field
+
+from sentinel_market.cli.options import OptionFlag, collect_values, format_flags
+from sentinel_market.cli.tune import continue_job, tune
+from sentinel_market.engine.config.fields import OPTIMIZER, get_options, option
+from sentinel_market.engine.config.spec import TrainingSection
+from sentinel_market.submitter import Options
+from sentinel_market.train.options import TrainOptions
+from sentinel_market.utils.errors import ConfigError
+
+ADDRESS = "0x" + "1" * 40
+
+
+def parse(*arguments: str) -> dict[str, Any]:
+    flags = tune.make_context("tune", ["model", "data", *arguments]).params
+    known = {name: value for name, value in flags.items() if name in get_options(Options)}
+    return collect_values(known, flags["config"], Options)
+
+
+def list_flags(command: click.Command) -> set[str]:
+    return {flag.name for flag in command.get_params(click.Context(command)) if isinstance(flag, OptionFlag)}
+
+
+def test_every_option_has_a_flag_and_a_continuation_has_none_for_the_fixed_ones() -> None:
+    assert list_flags(tune) == {field.name for field in fields(Options)}
+    assert {"steps", "weight_decay", "budget", "seq_len", "validation"} <= list_flags(continue_job)
+    assert not {"lora_rank", "objective"} & list_flags(continue_job)
+
+
+def test_every_training_setting_is_an_option() -> None:
+    assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= get_options(TrainOptions).keys()
+
+
+def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Trial(TrainOptions):
+        z_loss: Annotated[float, Field(ge=0, le=1)] = option(0.0, "Weight of the z-loss.", group=OPTIMIZER)
+
+    flag = OptionFlag(get_options(Trial)["z_loss"])
+    assert flag.help == "Weight of the z-loss. Default: 0.0."
+    assert click.Command("trial", params=[flag]).make_context("trial", ["--z-loss", "0.5"]).params == {"z_loss": 0.5}
+    with pytest.raises(ConfigError, match=r"^z_loss is 2; it must be a number from 0 to 1$"):
+        Trial(z_loss=2)
+
+
+@pytest.mark.parametrize(("command", "count"), [(tune, 24), (continue_job, 21)])
+def test_the_help_has_the_main_flags_and_points_to_all(command: click.Command, count: int) -> None:
+    def read_flags(help_flag: str) -> set[str]:
+        output = CliRunner().invoke(command, [help_flag]).output
+        assert "--help-all" in output
+        return set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", output, re.MULTILINE))
+
+    main_flags = read_flags("--help")
+    assert len(main_flags) == count
+    assert {"--out", "--learning-rate", "--budget"} < main_flags == read_flags("-h")
+    parameters = command.get_params(click.Context(command))
+    assert len(read_flags("--help-all")) == sum(isinstance(parameter, click.Option) for parameter in parameters)
+
+
+def test_the_help_lists_the_common_options_first() -> None:
+    text = tune.get_help(click.Context(tune))
+    words = ("Common options:", "--epochs", "--out", "Optimizer:", "--weight-decay", "Prices (on a network):")
+    positions = [text.index(word) for word in words]
+    assert positions == sorted(positions)
+    assert "\n  MODEL\n" not in text
+
+
+@pytest.mark.parametrize(
+    ("values", "sentence"),
+    [
+        ({"lora_rank": 0}, "lora_rank is 0; it must be an integer from 1 to 1,024"),
+        ({"beta1": 2}, "beta1 is 2; it must be a number from 0 to 0.999999"),
+        ({"epochs": float("nan")}, "epochs is nan; it must be a number above 0 and up to 1,000,000"),
+        ({"tokens": "10G"}, "tokens is '10G'; it must be a whole number"),
+        ({"tokens": "inf"}, "tokens is 'inf'"),
+        ({"tokens": 1.5}, "tokens is 1.5"),
+        ({"tokens": "1K", "steps": 5}, "--tokens 1000"),
+        ({"tokens": "1K", "epochs": 3}, "--tokens 1000"),
+        ({"schedule": "constant", "decay_steps": 5}, "a constant schedule has no --decay-steps 5"),
+        ({"steps": True}, "steps is True; it must be an integer from 1 to 100,000,000"),
+        ({"bits": 3}, "bits is 3; it must be one of 2, 4, 8, 32"),
+        ({"target_modules": "q_proj"}, "target_modules is 'q_proj'; it must be a list of strings"),
+        ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
+        ({"verifiers": ["bob"]}, "verifiers is ['bob']; it must be a list of addresses"),
+        ({"name": "a/b"}, "name is 'a/b'; it must be up to 64 letters"),
+        ({"objective_args": {"beta": 1}}, "the objective sft has no hyperparameter 'beta'"),
+        ({"objective": "dpo", "stages": 2}, "stages is 2; the objective dpo needs --stages 1"),
+        ({"learning_rate": 0.1, "min_learning_rate": 0.2}, "min_learning_rate is 0.2; it must be"),
+        ({"steps": 5, "warmup_steps": 6.0}, "warmup_steps is 6.0; it must be an integer"),
+        ({"temperature": 0.5}, "--temperature is for GRPO"),
+        ({"max_tool_calling_iterations": 3}, "--max-tool-calling-iterations is for GRPO"),
+        ({"epoch": 1}, "there is no option epoch; did you mean epochs?"),
+        ({"num_generations": 4}, "there is no option num_generations; use group_size"),
+    ],
+)
+def test_a_bad_option_is_named_with_its_value_and_its_range(values: dict[str, Any], sentence: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        Options.from_values(values)
+    assert str(raised.value).startswith(sentence)
+
+
+def test_an_amount_may_be_a_number() -> None:
+    assert Options(budget=5).budget == "5"
+    assert Options(budget=1e-7).budget == "0.0000001"
+
+
+def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None:
+    config = tmp_path / "job.toml"
+    config.write_text("steps = 9\nkeep_history = true\nobjective_args = { alpha = 1.0, beta = 2.0 }\n")
+    values = parse("--config", str(config), "--objective-arg", "beta=3", "--epochs", "2")
+    assert values == {"keep_history": True, "objective_args": {"alpha": 1.0, "beta": 3.0}, "epochs": 2}
+
+
+@pytest.mark.parametrize("text", ["4100000000", "4100000k", "4100M", "4.1B", "0.0041T", "4.1e9"])
+def test_a_budget_of_tokens_replaces_the_length_in_the_config_file(text: str, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text("steps = 9")
+    assert parse("--config", str(tmp_path / "job.toml"), "--tokens", text) == {"tokens": 4_100_000_000}
+
+
+def test_a_repeated_flag_keeps_all_its_items() -> None:
+    assert parse("--target-modules", "q_proj", "--target-modules", "a,b") == {"target_modules": ("q_proj", "a", "b")}
+    assert parse("--map", "prompt=q", "--map", "ignore=a") == {"map": "prompt=q,ignore=a"}
+    assert parse("--reward", "contains start=,") == {"rewards": ("contains start=,",)}
+    assert parse("--trainable-tokens", "none") == {"trainable_tokens": ()}
+    assert parse() == {}
+
+
+def test_formatted_flags_give_the_same_options() -> None:
+    options = Options(metrics=("exact", "number"), budget="0.5", verifiers=(ADDRESS,))
+    assert Options(**parse(*format_flags(options, get_options(Options)))) == options
