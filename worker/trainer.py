@@ -64,7 +64,7 @@ def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> float:
     weights = model.initial_weights(config.seed)
     start = clock.now()
     run_passes(model, weights, batch, config=config)
-    if config.local_steps > 1:  # A streamed stage runs most of its backward pass in this call.
+    if config.has_local_steps:  # A streamed stage runs most of its backward pass in this call.
         model.step_locally(0.0, config)
     seconds = (clock.now() - start) * config.batch_size / (rows * count)  # A step's last microbatch may be smaller.
     limit = max_step_seconds(spec)

@@ -160,7 +160,7 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
             plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
         else:
             plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
-    if spec.training.local_steps > 1 and not spec.model.is_lora:
+    if spec.training.has_local_steps and not spec.model.is_lora:
         plans.append(_plan_offloading(spec, on_gpu=on_gpu, num_vectors=num_vectors))
     return tuple(plans)
 
@@ -206,7 +206,7 @@ def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: 
 
     The variant keeps the host's memory, because the run falls back to the host. Local steps merge on the host.
     """
-    if spec.training.local_steps > 1 or not device.startswith("cuda"):
+    if spec.training.has_local_steps or not device.startswith("cuda"):
         return plans
     state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
     extra = (
@@ -380,7 +380,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     elif needs_activation_checkpointing(spec, stage):
         activations += 2 * _layer_bytes(spec, precision)  # Two layers are counted in full for the recomputation.
     workspace = _workspace_bytes(spec, device_type)
-    if spec.training.local_steps > 1:
+    if spec.training.has_local_steps:
         moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
         # A tied embedding keeps its outputs and their gradients until the step.
         workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)

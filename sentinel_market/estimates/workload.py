@@ -127,9 +127,14 @@ class Workload:
         return self.parallelism.replicas > 1
 
     @property
+    def has_local_steps(self) -> bool:
+        """See `TrainingSection.has_local_steps`."""
+        return self.local_steps > 1
+
+    @property
     def optimizer(self) -> Optimizer:
         """The optimizer of each step."""
-        return self.inner_optimizer if self.local_steps > 1 else "adamw"
+        return self.inner_optimizer if self.has_local_steps else "adamw"
 
     @property
     def trained_length(self) -> int:
@@ -254,7 +259,7 @@ class Workload:
 
     def inner_seconds(self, machine: Hardware) -> float:
         """Return how long the device runs the optimizer in each local step, or 0 without local steps."""
-        if self.local_steps == 1:
+        if not self.has_local_steps:
             return 0.0
         muon = self._orthogonalizing_seconds(machine) if self.optimizer == "muon" else 0.0
         if not machine.has_gpu:

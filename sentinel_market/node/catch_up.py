@@ -138,7 +138,7 @@ class CheckpointSource:
     ) -> Checkpoint:
         """Apply a route's updates to `state`, or else to the route's base."""
         config = training_config(self.spec)
-        in_place = config.local_steps == 1  # Otherwise the state stays on the disk, and outlives a failed step.
+        in_place = not config.has_local_steps  # Otherwise the state stays on the disk, and outlives a failed step.
         if in_place or state is None:
             cached.state = None
         state = state or self._load_base(model, route.base)

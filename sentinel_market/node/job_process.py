@@ -304,7 +304,7 @@ def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
     """Return the device of each rank. The class fixes the tensor parallelism, and the owner chooses FSDP2."""
     count = spec.compute_class.tensor_parallel
     is_native_lora = not spec.compute_class.is_portable and spec.model.is_lora
-    has_plain_steps = spec.training.sampling is None and spec.training.local_steps == 1
+    has_plain_steps = spec.training.sampling is None and not spec.training.has_local_steps
     if count == 1 and is_native_lora and has_plain_steps:  # FSDP2 supports only these jobs.
         count = devices.count
     return devices.rank_names(count)

@@ -263,7 +263,7 @@ class JobSpec(TrainSpec):
     @property
     def min_replicas(self) -> int:
         """The fewest replicas with which the job trains: with local steps an eighth of all, rounded up, otherwise 1."""
-        return math.ceil(self.parallelism.replicas / 8) if self.training.local_steps > 1 else 1
+        return math.ceil(self.parallelism.replicas / 8) if self.training.has_local_steps else 1
 
     @property
     def update_seconds(self) -> int:
@@ -304,7 +304,7 @@ class JobSpec(TrainSpec):
     @property
     def audits_only_after_records(self) -> bool:
         """Whether no audit comes before a record, because the replay of local steps takes as long as a round."""
-        return self.training.local_steps > 1 and not self.audits_every_step
+        return self.training.has_local_steps and not self.audits_every_step
 
 
 @dataclass(frozen=True)

@@ -119,5 +119,5 @@ def describe_steps(updates: Collection[StepId], spec: JobSpec) -> str:
         ranges.append(range(start, number + 1))
     words = [f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in ranges[:_MAX_LISTED_RANGES]]
     more = f" and others, {len(updates)} in all" if len(ranges) > _MAX_LISTED_RANGES else ""
-    noun = "step" if spec.training.local_steps == 1 else "update"
+    noun = "update" if spec.training.has_local_steps else "step"
     return f"{noun}{'' if len(updates) == 1 else 's'} {', '.join(words)}{more}"

@@ -70,7 +70,7 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
     if reference is not None:
         require_tensor(reference, "the reference adapter", (model.size,), dtype=torch.float32)
     local_steps = None
-    if config.local_steps > 1:
+    if config.has_local_steps:
         step_tokens = config.batch_size * model.section.seq_len
         local_steps = _decode_local_steps(pop_prefixed("batch.local_steps", tensors), step_tokens)
     step_losses = tensors.pop("losses.step_losses", None)

@@ -78,6 +78,6 @@ def max_payload_bytes(model: ModelSection, training: TrainingSection, num_parame
     # A sequence has four tensors of codes, and for each token an id and a target in int64, and a loss.
     sequence_bytes = 4 * boundary_bytes(training, (1, model.seq_len, model.dim), "forward") + 20 * model.seq_len
     batch_bytes = training.batch_size * sequence_bytes
-    if training.local_steps > 1:  # Each step has its ids and targets in int32, and a loss.
+    if training.has_local_steps:  # Each step has its ids and targets in int32, and a loss.
         batch_bytes += training.local_steps * (8 * training.batch_size * model.seq_len + 4)
     return num_parameters * bytes_per_parameter + batch_bytes + 16  # The batch has two numbers in int64.

@@ -137,7 +137,7 @@ def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> N
     Raises:
         MalformedError: A shape, a token or the number of targets is out of range.
     """
-    if config.local_steps > 1:
+    if config.has_local_steps:
         if batch.local_steps is None or batch.microbatches or batch.num_targets:
             raise MalformedError("a batch of this job has only local steps")
         _require_valid_local_steps(model, batch.local_steps, config)

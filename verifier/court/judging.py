@@ -333,7 +333,7 @@ class Judge:
         """Raise ConfigError if this machine lacks the disk or the memory, before a download that can take hours."""
         self._policy.require_disk(spec, judge_disk_bytes(spec), self._participant.directory)
         machine = self._policy.machine
-        if machine is not None and spec.training.local_steps > 1:  # The estimate builds a stranger's model.
+        if machine is not None and spec.training.has_local_steps:  # The estimate builds a stranger's model.
             shortage = run_isolated(find_worker_shortage, spec, machine, timeout=START_SECONDS)
             if shortage:
                 raise ConfigError(shortage)

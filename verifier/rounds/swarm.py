@@ -103,7 +103,7 @@ class SwarmRound(Round["SwarmTracker"]):
         if outlook.steps > 0 or outlook.has_drops:
             return True
         # Synchronous steps start with all replicas, or when the missing ones have had time to join.
-        awaits_all = outlook.starts_training and spec.training.local_steps == 1
+        awaits_all = outlook.starts_training and not spec.training.has_local_steps
         if awaits_all and summary.seconds < max(spec.rounds.seconds, spec.rounds.timeout_seconds):
             return outlook.num_staffed == spec.parallelism.replicas
         return outlook.num_staffed > 0
@@ -257,7 +257,7 @@ class SwarmRound(Round["SwarmTracker"]):
         position = snapshot.plan.recorded_steps
         steps = range(position, position + sum(tracker.steps for tracker in paid))
         # Only the loss check of local steps needs the device, for which a running replay is set aside.
-        device = self._context.checker.device if config.local_steps > 1 else nullcontext()
+        device = self._context.checker.device if config.has_local_steps else nullcontext()
         state_digests, update_digests, left_out = [], [], []
         for model in self._context.stages:
             with device:

@@ -193,7 +193,7 @@ class ReplicaTracker(ABC):
             return StepStatus.REFUSED
         if step.awaited_stage is not None:
             has_failed = step.awaited_stage_has_failed()
-            if has_failed and self._config.local_steps == 1:
+            if has_failed and not self._config.has_local_steps:
                 return self.check_reported_failure(step.awaited_stage)
             self.reports_nan = has_failed  # Computing local steps takes a whole round, so that is done only if needed.
             return StepStatus.INCOMPLETE

@@ -368,8 +368,8 @@ class TrainingSection(Hyperparameters):
     Attributes:
         steps: The steps of all replicas together. A step is one batch of one replica.
         local_steps: The most steps in one update of a replica. With 1 an update is a gradient, and otherwise a change
-            of the weights. See `engine.merge`.
-        optimizer: Only local steps can use Muon. See `engine.inner_optimizer`.
+            of the weights. See `engine.steps.merge`.
+        optimizer: Only local steps can use Muon. See `engine.optim.inner_optimizer`.
         batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
         microbatch_size: The most sequences in one forward pass.
         bits: Bits for each element of the quantized gradient. With 32 it is not quantized.
@@ -398,6 +398,11 @@ class TrainingSection(Hyperparameters):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "objective_args", with_default_args(self.objective, self.objective_args))
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether an update is the change of the weights over several steps. Otherwise it is one step's gradient."""
+        return self.local_steps > 1
 
     @property
     def rows_per_step(self) -> int:
@@ -541,7 +546,7 @@ class TrainSpec:
     @property
     def num_merges(self) -> int:
         """The rounds if all replicas deliver all their steps. A single replica without local steps has none."""
-        if not self.is_swarm and self.training.local_steps == 1:
+        if not self.is_swarm and not self.training.has_local_steps:
             return 0
         return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
 
@@ -648,7 +653,7 @@ class TrainSpec:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         if self.num_saves > MAX_SAVES:
             problems.append(f"save_steps is {training.save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
-        if training.optimizer == "muon" and training.local_steps == 1:
+        if training.optimizer == "muon" and not training.has_local_steps:
             problems.append("optimizer is muon; that needs the objective sft, --stages 1 and --local-steps 2 or more")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()
         if self.data.shards and (OBJECTIVES[training.objective].uses_pairs or training.sampling):
@@ -672,7 +677,7 @@ class TrainSpec:
     def _local_steps_contradictions(self) -> list[str]:
         training = self.training
         local_steps = training.local_steps
-        if local_steps == 1:
+        if not training.has_local_steps:
             return []
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {

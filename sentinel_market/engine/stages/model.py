@@ -244,7 +244,7 @@ class StageModel(nn.Module, Stage):
         The table's gradient then sums the head's parts of all microbatches first, as it must in a streamed stage.
         """
         embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
-        if config.local_steps == 1 or self.section.is_lora or embedding.weight is not head.weight:
+        if not config.has_local_steps or self.section.is_lora or embedding.weight is not head.weight:
             return nullcontext()
 
         def defer(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:

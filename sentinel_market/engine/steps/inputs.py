@@ -87,7 +87,7 @@ def train_batch(
     config = training_config(spec)
     if position is None or not spec.is_swarm:  # A single replica's rounds do not affect its steps.
         position = cursor * config.replicas
-    if config.local_steps == 1:
+    if not config.has_local_steps:
         index = cursor * config.replicas + replica
         part, rows = corpus.load(_list_rows(spec, corpus, [index]))
         objective = TRAINING_OBJECTIVES[config.objective]
@@ -167,7 +167,7 @@ def _count_adjacent_batches(spec: TrainSpec) -> int:
 
     With local steps on sharded data, they fill whole shards. Otherwise several replicas would download each shard.
     """
-    return shard_rows(spec.model.seq_len) if spec.data.shards and spec.training.local_steps > 1 else 1
+    return shard_rows(spec.model.seq_len) if spec.data.shards and spec.training.has_local_steps else 1
 
 
 def _list_rows(spec: TrainSpec, corpus: Corpus, batches: Iterable[int]) -> list[int]:

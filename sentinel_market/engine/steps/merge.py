@@ -110,7 +110,7 @@ def merge_round(
     apply = partial(apply_merged, model, checkpoint, config=config, steps=steps)
     update = merge_updates(contributions, config, model.size, device=checkpoint.weights.device)
     state = apply(update)
-    if config.local_steps == 1 or common_rows is None:
+    if not config.has_local_steps or common_rows is None:
         return Merge(update, state)
 
     # A cheat cannot fit its lie to the batch, because changing the lie changes the seed.
@@ -226,7 +226,7 @@ def apply_merged(
     Raises:
         NonFiniteError: The state overflows.
     """
-    if config.local_steps == 1:
+    if not config.has_local_steps:
         return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
 
     # This is the step of the outer optimizer.

@@ -51,7 +51,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
         native, portable = spec.by_class  # The portable class needs more memory to compute.
         plans = list_memory_plans(portable, on_gpu=on_gpu, is_verifier=True)
         return tuple(_with_idle_stage(plan, native) for plan in plans)
-    if spec.training.local_steps > 1:
+    if spec.training.has_local_steps:
         plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
         return tuple(_with_local_buffers(plan, spec, is_verifier=is_verifier) for plan in plans)
     if is_verifier:

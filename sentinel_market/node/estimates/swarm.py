@@ -109,7 +109,7 @@ class SwarmWorkload(JobWorkload):
     def merge_seconds(self, num_replicas: int) -> float:
         """Return how long the verifier merges this many checked updates. It replays nothing meanwhile."""
         seconds = self.num_merged * (_STATE_SECONDS_PER_PARAMETER + num_replicas * _ADD_SECONDS_PER_PARAMETER)
-        if self.local_steps > 1:  # The loss check runs the old and the new weights.
+        if self.has_local_steps:  # The loss check runs the old and the new weights.
             seconds += 2 * self.pass_seconds(loss_check_rows(self.model.seq_len), self.verifier)
             seconds += _STATE_DISK_PASSES * self.checkpoint_bytes / self.verifier.disk_speed
         return seconds + checkpoint_bytes_per_parameter(self.local_steps) * self.num_merged / self.verifier.disk_speed
@@ -192,7 +192,7 @@ class SwarmWorkload(JobWorkload):
         draws_in_lag = spec.verification.lag * free / num_rounds / self._draw_seconds(spec)
         # Draws come in bursts, which a long queue evens out. The order of this norm is fitted to the simulation.
         waiting = _smooth_max(free, queued, order=1 + draws_in_lag) - free
-        if self.local_steps == 1:  # Flagged steps are audited before the record.
+        if not self.has_local_steps:  # Flagged steps are audited before the record.
             num_flagged = _FALSE_ALARMS_PER_ROUND * num_rounds * spec.parallelism.stages
             waiting += num_flagged * self._draw_seconds(spec)
         return waiting

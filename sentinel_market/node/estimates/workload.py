@@ -100,7 +100,7 @@ class JobWorkload(Workload):
 
     def longest_catch_up_seconds(self, spec: TrainSpec, *, checkpoint_steps: int, round_steps: int) -> float:
         """Return the time to catch up just before the next checkpoint is uploaded, if a single replica is staffed."""
-        if self.local_steps > 1:  # A swarm that is not full uploads after about as many rounds as a full swarm.
+        if self.has_local_steps:  # A swarm that is not full uploads after about as many rounds as a full swarm.
             checkpoint_steps = math.ceil(checkpoint_steps / self.parallelism.replicas)
         steps = min(checkpoint_steps + round_steps, spec.training.steps)
         num_updates = math.ceil(steps / min(round_steps, self.local_steps))

@@ -95,7 +95,7 @@ def count_priced_replicas(spec: JobSpec) -> int:
 
     With local steps, these are the fewest that train. Synchronous steps assume half of all replicas.
     """
-    return spec.min_replicas if spec.training.local_steps > 1 else divide_up(spec.parallelism.replicas, 2)
+    return spec.min_replicas if spec.training.has_local_steps else divide_up(spec.parallelism.replicas, 2)
 
 
 def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:

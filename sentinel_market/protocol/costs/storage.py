@@ -120,10 +120,10 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     if spec.round_kind.merges_updates:
         # If a single replica is staffed, every update becomes a merged update.
         num_merged = num_updates + num_replicas  # Each replica's share can end with a shorter update.
-        interval_rounds = spec.checkpoint_rounds if spec.training.local_steps > 1 else interval
+        interval_rounds = spec.checkpoint_rounds if spec.training.has_local_steps else interval
         if not spec.rounds.keep_history:  # See `_count_kept_steps`.
             num_merged = min(num_merged, 2 * interval_rounds + 3)
-        elif spec.training.local_steps > 1:
+        elif spec.training.has_local_steps:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
         # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
@@ -230,7 +230,7 @@ def temporary_disk_bytes(spec: JobSpec) -> int:
     """Return the size of the unnamed files of local steps, which are in the cache folder. See `utils.mapped`."""
     # A late worker has three states: its last complete one, and those before and after an outer step. The weights after
     # local steps with their pseudo-gradient take one state's room. So does a verifier's merge, and its evidence.
-    return 3 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) if spec.training.local_steps > 1 else 0
+    return 3 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) if spec.training.has_local_steps else 0
 
 
 def verifier_disk_bytes(spec: JobSpec) -> int:
@@ -243,7 +243,7 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
     stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
     stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec)
-    if spec.training.local_steps > 1:  # A paused replay saves its weights and up to two moments.
+    if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments.
         stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 32)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return shape.stages * stage_bytes + (5 + lag) * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)

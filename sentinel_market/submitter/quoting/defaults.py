@@ -127,6 +127,6 @@ def _choose_checkpoint_steps(workload: JobWorkload, training: TrainingSection, r
     steps = max(steps, _MIN_CHECKPOINT_ROUNDS * steps_per_round)
     replay_seconds = _MAX_CATCH_UP_SECONDS - workload.catch_up_seconds(0, training.bits)
     replayable_steps = int(replay_seconds / workload.follow_seconds(training.bits))
-    if training.local_steps > 1:  # A newcomer applies one merged update per round, and has time for at least three.
+    if training.has_local_steps:  # A newcomer applies one merged update per round, and has time for at least three.
         replayable_steps = max(_MIN_CHECKPOINT_ROUNDS, replayable_steps) * steps_per_round
     return max(1, min(steps, replayable_steps, training.steps))

@@ -73,7 +73,7 @@ def _choose_plan(request: JobRequest) -> JobPlan:
             refusals.append(refusal)
     if not plans:
         raise refusals[0]
-    if any(plan.spec.training.local_steps > 1 for plan in plans):
+    if any(plan.spec.training.has_local_steps for plan in plans):
         staffed = _collect_classes(request.market.list_online("worker"))
         for main, second in product(classes, classes):
             if second.is_portable and not main.is_portable and main in staffed:
@@ -206,7 +206,7 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
         raise ConfigError("; ".join(obstacle))
     require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
     duration, max_duration = pricing.default_duration(plan), market.bounds.max_duration
-    if spec.training.local_steps > 1 and request.options.deadline_hours is None and duration > max_duration:
+    if spec.training.has_local_steps and request.options.deadline_hours is None and duration > max_duration:
         raise ConfigError(
             f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline of "
             f"{format_duration(duration)}, and this network allows {format_duration(max_duration)}; use more "

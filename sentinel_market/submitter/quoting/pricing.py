@@ -84,7 +84,7 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
 
 def default_duration(plan: JobPlan) -> float:
     """Return the default seconds from the posting to the deadline, which may exceed what the network allows."""
-    if plan.spec.training.local_steps > 1:
+    if plan.spec.training.has_local_steps:
         return _DEADLINE_MARGIN * plan.longest_seconds
     wait_for_data = 24 * _HOUR if plan.spec.data.shards else 0
     return 10 * plan.seconds + wait_for_data

@@ -136,7 +136,7 @@ class JobPlan:
     def longest_seconds(self) -> float:
         """The estimated training time of a swarm with local steps and only `min_replicas` workers. Else `seconds`."""
         spec = self.spec
-        if spec.training.local_steps == 1:
+        if not spec.training.has_local_steps:
             return self.seconds
         # The job has as many draws as before. Its records are quicker than planned, since they merge fewer updates.
         shape = replace(spec.parallelism, replicas=spec.min_replicas)

@@ -48,7 +48,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"{'Backers pay that' if request.options.crowdfund else 'You pay that now'}, and the rest is refunded.",
         ],
     }
-    if spec.training.local_steps > 1:
+    if spec.training.has_local_steps:
         topics["Time"].append(
             f"About {format_duration(plan.longest_seconds)} with only {spec.min_replicas} of them, "
             f"and the deadline is in {format_duration(terms.deadline)}."

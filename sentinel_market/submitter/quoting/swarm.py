@@ -60,7 +60,7 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
     """Return the job file with the time of its rounds. `fit_audits` chooses its audits."""
     assert isinstance(workload, SwarmWorkload)
     training = spec.training
-    if training.local_steps == 1:
+    if not training.has_local_steps:
         needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, steps=1)
     else:
         needed = workload.update_seconds(training.batch_size, training.bits, training.local_steps / _MAX_PACE)
@@ -141,7 +141,7 @@ def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobW
     # Without local steps, enlarge the step until computing outweighs the waits for transfers and for the record.
     # With local steps, those waits are already spread over several steps.
     waiting = workload.pace_seconds(1, request.options.bits or 8) - workload.compute_seconds(1)
-    min_step_seconds = _COMPUTE_PER_WAIT * waiting if workload.local_steps == 1 else 0.0
+    min_step_seconds = 0.0 if workload.has_local_steps else _COMPUTE_PER_WAIT * waiting
     training = plan_job_training(request, workload, min_step_seconds=min_step_seconds, can_send=can_send)
     return request.to_spec(training, workload.parallelism, compute_class)
 

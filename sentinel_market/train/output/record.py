@@ -206,7 +206,7 @@ class RunRecord(BaseModel):
         first, last = self.first_loss, self.last_loss
         if self.spec.training.main_metric == "reward":
             first, last = self.first_reward, self.last_reward
-        unit = "round" if self.spec.training.local_steps > 1 else "step"
+        unit = "round" if self.spec.training.has_local_steps else "step"
         return {f"in the first {unit}": first, f"in the last {unit}": last}
 
     def to_bytes(self) -> bytes:

@@ -148,7 +148,7 @@ def prepare_continuation(
     options = options_class(**values)
 
     # With local steps, the option `batch_size` counts the batch of one device, and otherwise that of all devices.
-    num_batches = len(list_devices(options.device)) if options.device and spec.training.local_steps > 1 else 1
+    num_batches = len(list_devices(options.device)) if options.device and spec.training.has_local_steps else 1
     step_size = changes["batch_size"] * num_batches if changes.get("batch_size") else spec.step_size
     wanted_sequences = (options.steps or 0) * step_size
     prepare_stage = partial(

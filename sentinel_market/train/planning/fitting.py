@@ -88,7 +88,7 @@ def draft_specs(
         if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
             yield spec
     may_shrink = options.batch_size is None and workload.max_batch_size == MAX_BATCH_SIZE
-    if may_shrink and spec.training.local_steps > 1 and not spec.model.is_lora:
+    if may_shrink and spec.training.has_local_steps and not spec.model.is_lora:
         halved = replace(workload, max_batch_size=math.ceil(spec.training.batch_size / 2))
         yield from draft_specs(halved, options, machines, write=write, fit=fit)
 

@@ -79,7 +79,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
     if workload.hardware.has_gpu:
         # A GPU idles while the CPU runs the optimizer, while updates are exchanged, and in a small microbatch.
-        waits_for_host = workload.local_steps == 1 and not workload.device_optimizer
+        waits_for_host = not workload.has_local_steps and not workload.device_optimizer
         idle_seconds = workload.optimizer_seconds() if waits_for_host else 0.0
         idle_seconds += workload.exchange_seconds() / workload.local_steps
         busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
@@ -106,7 +106,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
 def _divide_batch(batch_size: int, workload: Workload) -> int:
     """Return each device's share of the option `batch_size`. With local steps, each device takes all of it."""
     devices = workload.parallelism.devices
-    if devices == 1 or workload.local_steps > 1:
+    if devices == 1 or workload.has_local_steps:
         return batch_size
     multiple = devices * (workload.sampling.group_size if workload.sampling else 1)
     if batch_size % multiple:

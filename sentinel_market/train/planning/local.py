@@ -109,7 +109,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     compute_class = _choose_class(run.request, devices)
     hardware = measure_hardware(device, portable=compute_class.is_portable)
     spec, memory = _choose_spec(run.request, compute_class, hardware, devices=devices, training=training)
-    if spec.training.local_steps > 1 and not compute_class.is_portable:
+    if spec.training.has_local_steps and not compute_class.is_portable:
         _require_equal_devices(devices)
     if device.startswith("cuda"):  # Other devices use the main memory, where a shortage kills the process.
         memory = keep_layers(spec, memory, hardware.gpu_bytes)

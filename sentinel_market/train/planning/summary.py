@@ -96,7 +96,7 @@ def _describe_training(plan: TrainPlan) -> list[str]:
         sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")
     sentences.append(_describe_schedule(spec))
     if spec.parallelism.devices > 1:
-        merges = "after each step" if training.local_steps == 1 else f"every {training.local_steps:,} steps"
+        merges = f"every {training.local_steps:,} steps" if training.has_local_steps else "after each step"
         sentences.append(f"{spec.parallelism.devices} devices share each step, and merge their updates {merges}.")
     elif spec.num_merges:
         sentences.append(_describe_merges(spec))
@@ -144,7 +144,7 @@ def _describe_merges(spec: TrainSpec) -> str:
     num_replicas = min(spec.parallelism.replicas, training.steps)  # A short job may not use all replicas.
     share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"
     rounds = format_count(spec.num_merges, "round")
-    steps = "one synchronous step" if training.local_steps == 1 else f"up to {training.local_steps:,} local steps"
+    steps = f"up to {training.local_steps:,} local steps" if training.has_local_steps else "one synchronous step"
     global_batch = num_replicas * training.batch_size
     return f"{share} in at least {rounds} of {steps}. The global batch is {global_batch:,} sequences."
 
