@@ -125,7 +125,9 @@ class CheckpointSource:
             padding = slice(spec.offset + spec.size, spec.stop)
             if state.weights[padding].any() or state.first_moment[padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
-        return state if local_steps > 1 else state.clone()  # AdamW steps in place, and a map is read-only.
+        if self.spec.training.has_local_steps:
+            return state
+        return state.clone()  # AdamW steps in place, and a map is read-only.
 
     def _follow_route(
         self,

@@ -1,7 +1,7 @@
 """The job file, which describes a training run on a network: its `TrainSpec`, its rounds and its audits.
 
 The submitter writes a `JobSpec` and puts its digest on the chain. Workers and verifiers read it with
-`JobSpec.from_bytes`, so all of them have the same bytes. `JobSpec.round_kind` chooses `SoloKind` or `SwarmKind`.
+`JobSpec.from_bytes`, so all of them have the same bytes. `JobSpec.round_kind` has the rules of its rounds.
 A *mixed* job names the portable class beside its native class. `JobSpec.by_class` has an ordinary job for each class.
 
 The file is public JSON. It holds no examples, no local paths and no money. Prices and verifiers are terms on the chain.
@@ -207,7 +207,7 @@ class JobSpec(TrainSpec):
         if self.parallelism.devices > 1:
             problems.append(f"devices is {self.parallelism.devices}; only a local run has several")
         portable, local_steps = self.portable, self.training.local_steps
-        if local_steps > 1 and not self.is_swarm:
+        if self.training.has_local_steps and not self.is_swarm:
             problems.append(f"local_steps is {local_steps}; on a network, that needs --replicas 2 or more")
         if portable is None:
             return problems
@@ -215,7 +215,7 @@ class JobSpec(TrainSpec):
         if self.compute_class.is_portable or not second.is_portable or second.id == self.compute_class.id:
             problems.append(f"the classes are {self.compute_class} and {second}; name a native and the portable class")
         fewest = min_portable_steps(local_steps)
-        if local_steps == 1:
+        if not self.training.has_local_steps:
             problems.append("local_steps is 1; only a job with local steps can name two classes")
         elif not fewest <= portable.local_steps <= local_steps:
             problems.append(f"portable.local_steps is {portable.local_steps}; it must be {fewest} to {local_steps}")
@@ -258,12 +258,16 @@ class JobSpec(TrainSpec):
     @property
     def round_kind(self) -> RoundKind:
         """This job's kind of round."""
-        return SwarmKind(self) if self.is_swarm else SoloKind(self)
+        if not self.is_swarm:
+            return SoloKind(self)
+        if self.training.has_local_steps:
+            return LocalStepsKind(self)
+        return SynchronousKind(self)
 
     @property
     def min_replicas(self) -> int:
-        """The fewest replicas with which the job trains: with local steps an eighth of all, rounded up, otherwise 1."""
-        return math.ceil(self.parallelism.replicas / 8) if self.training.has_local_steps else 1
+        """The fewest replicas with which the job trains."""
+        return self.round_kind.min_replicas()
 
     @property
     def update_seconds(self) -> int:
@@ -304,12 +308,21 @@ class JobSpec(TrainSpec):
     @property
     def audits_only_after_records(self) -> bool:
         """Whether no audit comes before a record, because the replay of local steps takes as long as a round."""
-        return self.training.has_local_steps and not self.audits_every_step
+        return self.round_kind.replay_takes_a_round and not self.audits_every_step
 
 
 @dataclass(frozen=True)
 class RoundKind(ABC):
-    """What differs between the two kinds of round. `protocol.rounds` derives plans and limits from them."""
+    """What differs between the three kinds of round. `protocol.rounds` derives plans and limits from them.
+
+    | kind              | replicas | an update is                                      |
+    |-------------------|----------|---------------------------------------------------|
+    | `SoloKind`        | one      | the gradient of one step                          |
+    | `SynchronousKind` | several  | the gradient of one step                          |
+    | `LocalStepsKind`  | several  | the change of the weights over many steps         |
+
+    The engine knows no rounds. Code that depends only on what an update is asks `TrainingSection.has_local_steps`.
+    """
 
     spec: JobSpec
 
@@ -327,6 +340,20 @@ class RoundKind(ABC):
     """The highest probability that an update is drawn for an audit, unless the job audits every step."""
     missed_percent: ClassVar[int]
     """The steps that an honest worker may lose to cuts, as a percentage of its paid steps."""
+    starts_with_all_replicas: ClassVar[bool]
+    """Whether the first round waits until all replicas are staffed, or the missing ones have had time to join."""
+    replay_takes_a_round: ClassVar[bool]
+    """Whether the replay of one update takes about as long as a round."""
+    checkpoints_by_rounds: ClassVar[bool]
+    """Whether a checkpoint is also due after `JobSpec.checkpoint_rounds` records, however few steps they have."""
+
+    def min_replicas(self) -> int:
+        """Return the fewest replicas with which the job trains."""
+        return 1
+
+    def priced_replicas(self) -> int:
+        """Return the number of working replicas that a verifier's price assumes. Fewer replicas need more records."""
+        return self.min_replicas()
 
     @abstractmethod
     def round_steps(self) -> int:
@@ -351,6 +378,9 @@ class SoloKind(RoundKind):
     draws_after_record = False
     max_audit_rate = 0.25
     missed_percent = 0
+    starts_with_all_replicas = True
+    replay_takes_a_round = False
+    checkpoints_by_rounds = False
 
     def round_steps(self) -> int:
         return self.spec.rounds.steps
@@ -365,7 +395,10 @@ class SoloKind(RoundKind):
 
 
 class SwarmKind(RoundKind):
-    """Each replica computes one update from the same weights, and waits for the record of the merged update."""
+    """The rules that both kinds of swarm share.
+
+    Each replica computes one update from the same weights, and waits for the record of the merged update.
+    """
 
     runs_ahead = False
     merges_updates = True
@@ -384,6 +417,29 @@ class SwarmKind(RoundKind):
 
     def drawn_audits(self, rate: float) -> int:
         return math.ceil(rate * self.spec.parallelism.replicas)
+
+
+class SynchronousKind(SwarmKind):
+    """A swarm that averages its gradients after each step, as in distributed data parallelism."""
+
+    starts_with_all_replicas = True
+    replay_takes_a_round = False
+    checkpoints_by_rounds = False
+
+    def priced_replicas(self) -> int:
+        return math.ceil(self.spec.parallelism.replicas / 2)
+
+
+class LocalStepsKind(SwarmKind):
+    """A swarm whose replicas train on their own for a whole round, as in DiLoCo."""
+
+    starts_with_all_replicas = False
+    replay_takes_a_round = True
+    checkpoints_by_rounds = True
+
+    def min_replicas(self) -> int:
+        """Return an eighth of the replicas, rounded up. A run for 64 workers starts when 8 have joined."""
+        return math.ceil(self.spec.parallelism.replicas / 8)
 
 
 @dataclass(frozen=True)

@@ -159,7 +159,10 @@ class Terms:
 
     @property
     def round_kind(self) -> type[RoundKind]:
-        """The class of `JobSpec.round_kind`. Its constants are known even when the job file is not."""
+        """The constants of `JobSpec.round_kind` that are known without the job file.
+
+        The terms do not tell the two kinds of swarm apart, so a swarm gets only the constants that both share.
+        """
         return SwarmKind if self.is_swarm else SoloKind
 
 

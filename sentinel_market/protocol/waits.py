@@ -67,7 +67,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     if job.is_closed:
         return False
     now = job.time + halt
-    if spec is not None and spec.training.has_local_steps:
+    if spec is not None and not spec.round_kind.starts_with_all_replicas:
         claims = sorted(holder.claimed_at for holder in job.holders.values())
         if len(claims) < spec.min_replicas:
             return False

@@ -211,7 +211,7 @@ class CheckpointManager:
     def _count_due_uploads(self, snapshot: JobSnapshot) -> int:
         """Return how often a swarm with local steps has had `checkpoint_rounds` records since the newest upload."""
         spec = self._session.spec
-        if not spec.training.has_local_steps or not snapshot.plan.recorded_steps:
+        if not spec.round_kind.checkpoints_by_rounds or not snapshot.plan.recorded_steps:
             return 0
         return (snapshot.job.rounds - self._uploaded_rounds) // spec.checkpoint_rounds
 

@@ -103,7 +103,7 @@ class SwarmRound(Round["SwarmTracker"]):
         if outlook.steps > 0 or outlook.has_drops:
             return True
         # Synchronous steps start with all replicas, or when the missing ones have had time to join.
-        awaits_all = outlook.starts_training and not spec.training.has_local_steps
+        awaits_all = outlook.starts_training and spec.round_kind.starts_with_all_replicas
         if awaits_all and summary.seconds < max(spec.rounds.seconds, spec.rounds.timeout_seconds):
             return outlook.num_staffed == spec.parallelism.replicas
         return outlook.num_staffed > 0

@@ -168,7 +168,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
 
 def _find_due_steps(spec: JobSpec, job: Job, pruning: _Pruning) -> int:
     """Return the fewest steps of the next checkpoint that the verifiers upload."""
-    if spec.training.has_local_steps and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
+    if spec.round_kind.checkpoints_by_rounds and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
         return pruning.steps + 1
     interval = spec.rounds.checkpoint_steps
     return (pruning.steps // interval + 1) * interval

@@ -18,7 +18,6 @@ from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import (
     JobWorkload,
 )
-from sentinel_market.protocol.costs.fees import count_priced_replicas
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.storage import min_update_steps
 from sentinel_market.protocol.job import JobSpec
@@ -106,7 +105,7 @@ def verifier_start_seconds(spec: JobSpec, machine: Machine) -> float:
 
 
 def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
-    seconds_between_steps = planned_step_seconds(spec) / count_priced_replicas(spec)
+    seconds_between_steps = planned_step_seconds(spec) / spec.round_kind.priced_replicas()
     workload = expected_workload(workload_on(spec, machine))
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.validation_seconds(spec)

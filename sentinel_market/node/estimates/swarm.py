@@ -19,7 +19,6 @@ from sentinel_market.engine.config.spec import (
 )
 from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
-from sentinel_market.protocol.costs.fees import count_priced_replicas
 from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import (
@@ -232,7 +231,7 @@ class SwarmWorkload(JobWorkload):
         return super()._replay_seconds(batch_size) + optimizing
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:
-        num_updates = count_priced_replicas(spec)
+        num_updates = spec.round_kind.priced_replicas()
         per_update = self.check_seconds(spec.training.batch_size, spec.training.bits)
         per_update += (self.merge_seconds(num_updates) + self.probing_seconds(spec)) / num_updates
         return self._step_auditing_seconds(spec) + per_update / spec.usual_update_steps

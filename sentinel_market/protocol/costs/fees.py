@@ -66,7 +66,7 @@ def min_verifier_price(
     Args:
         busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
     """
-    num_staffed = count_priced_replicas(spec)
+    num_staffed = spec.round_kind.priced_replicas()
     gas = record_cost(spec, num_verifiers, count_paid_records(spec, num_staffed) * gas_price, num_staffed=num_staffed)
     gas_share = divide_up(gas, spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
@@ -88,14 +88,6 @@ def runs_at_loss(spec: JobSpec, job: Job, gas_price: int) -> bool:
     terms, num_verifiers = job.terms, len(job.terms.verifiers)
     paid = num_verifiers * (terms.start_fee + terms.verifier_price * job.recorded_steps)
     return (job.rounds - _SPARE_RECORDS) * record_cost(spec, num_verifiers, gas_price, num_staffed=1) > paid
-
-
-def count_priced_replicas(spec: JobSpec) -> int:
-    """Return the working replicas that a verifier's price assumes. Fewer need more records.
-
-    With local steps, these are the fewest that train. Synchronous steps assume half of all replicas.
-    """
-    return spec.min_replicas if spec.training.has_local_steps else divide_up(spec.parallelism.replicas, 2)
 
 
 def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:

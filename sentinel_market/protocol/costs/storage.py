@@ -120,10 +120,10 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     if spec.round_kind.merges_updates:
         # If a single replica is staffed, every update becomes a merged update.
         num_merged = num_updates + num_replicas  # Each replica's share can end with a shorter update.
-        interval_rounds = spec.checkpoint_rounds if spec.training.has_local_steps else interval
+        interval_rounds = spec.checkpoint_rounds if spec.round_kind.checkpoints_by_rounds else interval
         if not spec.rounds.keep_history:  # See `_count_kept_steps`.
             num_merged = min(num_merged, 2 * interval_rounds + 3)
-        elif spec.training.has_local_steps:
+        elif spec.round_kind.checkpoints_by_rounds:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
         # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
