@@ -1,7 +1,8 @@
 """Ethereum addresses, keys and signatures.
 
 A signature has 65 bytes, `r || s || v`, with v in {27, 28} and a low s. That is the form that the contracts accept.
-eth-keys uses coincurve where it is installed, and pure Python otherwise. Decision 0051 compares the two.
+eth-keys uses coincurve where it is installed, and pure Python otherwise. The latter recovers a signer about 90 times
+more slowly. Verifiers must accept the same signatures with both, so this module checks the ranges of r, s and v itself.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Statuses double as heartbeats, so their age shows who has lost contact. They are unsigned, and only the latest one of
 each key is kept.
+
+A timeout for steps could not replace them: an honest step can take far longer than we want to wait for a sleeping
+laptop.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 These are pure functions of the job on the chain and of its participants' statuses. The terminals and the page show
 `explain_wait`. The lines round their times coarsely, so a program that prints each change prints few lines.
+
+A stall is an overdue record, and not a late step, because every party reads the same time of a record from the chain.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Read the open runs for the public web page. Anybody can open a pool, so each read is bounded. See decision 0203."""
+"""Read the open runs for the public web page.
+
+A pool costs only gas, so the newest pools may all be spam. Each refresh therefore reads only the listed pools and the
+next few of a sweep over all pools, and only more pledged money displaces a listed run.
+"""
 
 from __future__ import annotations
 

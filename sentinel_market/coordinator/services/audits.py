@@ -1,7 +1,9 @@
 """Count each verifier's owed and proven audits, for the page, the metrics and `sentinel network reports`.
 
 A background task reads the new records from the event index, and the new proofs from the feeds, which take only valid
-proofs. Requests just read its results, so visitors cause no counting. See decision 0142 in docs/decisions.
+proofs. Requests just read its results, so visitors cause no counting.
+
+The counts are only in memory, so a restart or a reorganization just counts again, and coordinators need no leader.
 """
 
 from __future__ import annotations

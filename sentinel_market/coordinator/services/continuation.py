@@ -1,7 +1,7 @@
 """Copy a job's starting checkpoint from the job that it continues, so that nobody has to upload it again.
 
 Digests are public, so naming a checkpoint is never enough: the sender must be allowed to download it in the earlier
-job, and it must be paid or an input of that job. See decision 0201 in docs/decisions.
+job, and it must be paid or an input of that job. Otherwise a verifier could pass unpaid work to a job of its own.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A shard is n rows without a header: little-endian int32 of shape [n, 2, T], with each row's tokens and then its targets.
 `config.spec.shard_rows` gives n. The machine that has prepared a corpus keeps all its shards in one file.
+
+The protocol fixes a shard's size, or else a job could make a step's download slow enough to get its worker dropped.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Each byte has the indices of two values in a table of 16, and a weight is its va
 | MXFP4 | 32 | uint8, a biased exponent of 2 | OCP Microscaling Formats 1.0, as gpt-oss is published |
 
 All arithmetic here is single operations of IEEE 754 in fp32, so every machine gets the same bits.
+
+The layers of `bitsandbytes` are not used, because they choose a kernel by the machine. Our own scales get no double
+quantization, because it subtracts their mean, whose last bit depends on the machine too.
 """
 
 from __future__ import annotations

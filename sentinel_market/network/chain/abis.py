@@ -93,7 +93,7 @@ def encode_creation(name: str, args: Sequence[Any]) -> bytes:
 def decode_result(call: ContractFunction, data: bytes) -> Any:
     """Return the only result of a function, or a dict if it has several. Raises eth-abi's DecodingError.
 
-    `ContractFunction.call` would take up to three times the CPU, for every job in every block (decision 0079).
+    `ContractFunction.call` would take up to three times the CPU, for every job in every block.
     """
     outputs = call.abi["outputs"]
     values = decode_values(outputs, data)

@@ -2,7 +2,7 @@
 
 Anvil's own `--state` overwrites its file in place, keeps every empty block for ever, and forgets its clock. So this
 module mines the blocks, and saves and loads the state. Clients reach the node through a proxy, which holds back all
-answers until the newest block is saved. Decision 0047 has the measurements.
+answers until the newest block is saved. So no client sees a block that a crash could undo.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Chooses the compute classes and the machines for a job, and fits the job file to them. All functions are pure."""
+"""Chooses the compute classes and the machines for a job, and fits the job file to them. All functions are pure.
+
+The planner applies fixed rules, because a user could not predict the result of a search over machines and settings.
+"""
 
 from __future__ import annotations
 

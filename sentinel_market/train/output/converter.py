@@ -4,6 +4,8 @@ The converter recognizes a BPE by a hash of the ids that it gives to one text, s
 But llama.cpp needs only the name of the pre-tokenizer, which `name_pre_tokenizer` finds in `tokenizer.json`.
 
 `export` runs this module as a child process, with the arguments SCRIPT PRE_TOKENIZER and those of the script.
+
+This depends on private methods of the converter, which `tests/integration/services/test_gguf.py` runs.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@ r"""Finds the `\boxed{}` answer of a solution, and compares two answers in LaTeX
 Answers are normalized, and then evaluated with a fixed pseudorandom value for each variable, so equivalent expressions
 agree without a computer algebra system. The arithmetic is decimal, and so the same on every machine. Anything that
 cannot be evaluated, such as `\sin x` or `10^{100}`, is compared as normalized text.
+
+SymPy is not used, because it has no bound on its time, and its results change with its version.
 """
 
 from __future__ import annotations
