@@ -20,8 +20,8 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.engine.values.batches import Batch, make_batch
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
-from sentinel_market.train.data.prepare import prepare
 from testbed.corpus import small_llama, standard_library
+from testbed.preparing import prepare_with
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _COMMANDS = Path(__file__).parents[1] / "examples" / "commands"
@@ -94,6 +94,6 @@ def commands_workload(steps: int, *, seed: int = 0, method: Literal["lora", "ful
 
     section, folder = resolve_model(ModelSection(name=REAL_MODEL, method=method))
     train, validation = str(_COMMANDS / "train.jsonl"), str(_COMMANDS / "validation.jsonl")
-    corpus = prepare(train, AutoTokenizer.from_pretrained(folder), max_seq_len=256, validation=validation).corpus
+    corpus = prepare_with(train, AutoTokenizer.from_pretrained(folder), max_seq_len=256, validation=validation).corpus
     config = make_training_config(learning_rate=1e-3, steps=steps, batch_size=4, microbatch_size=4, seed=seed)
     return Workload(store_weights(replace(section, seq_len=corpus.seq_len)), corpus, config)

@@ -10,6 +10,7 @@ Start at `prepare.prepare`, which runs these steps in order:
 6. `packing`        documents         ->  sequences of equal length
 
 The result is a `Corpus` of `engine.corpus`. A large dataset passes these steps in blocks, and is written as shards.
+`settings` has the settings of each step. `reading` takes one source through steps 1 to 5, block by block.
 `trained_rows` knows the training rows of a run's earlier stages, which are read last and never validated on.
 `cache` keeps the tokens and the result for a restart. `estimate` scales a sample for a dry run.
 `mixing` interleaves several sources before step 6, up to a budget of tokens.

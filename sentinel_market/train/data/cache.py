@@ -8,7 +8,7 @@ Each file begins with a checksum, and a damaged file counts as absent.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.metadata import version
 from operator import attrgetter
@@ -70,10 +70,8 @@ def find_folder(tokenizer: PreTrainedTokenizerBase) -> Path:
     return cache_folder() / "tokens" / _digest(__version__, version("transformers"), code, settings)
 
 
-def find_result(
-    sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: Mapping[str, Any]
-) -> Path | None:
-    """Return the file for the data that is prepared from these sources with these settings.
+def find_result(sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: object) -> Path | None:
+    """Return the file for the data that is prepared from these sources with these settings, whose `repr` counts.
 
     Returns:
         None if a source is a stream or is in memory, because only reading it could tell whether it has changed.

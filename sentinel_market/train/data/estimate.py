@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import truediv
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 import torch
 
@@ -14,7 +14,9 @@ from sentinel_market.engine.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_r
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.files import Row, read_rows
 from sentinel_market.train.data.loading.sources import DataFile, DataSource
-from sentinel_market.train.data.prepare import BLOCK_TOKENS, PreparedData, normalize_weights, prepare
+from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.reading import BLOCK_TOKENS, normalize_weights
+from sentinel_market.train.data.settings import DataSettings, MixSettings
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_gigabytes
@@ -30,9 +32,9 @@ _MAX_TOKENS: Final = MAX_SHARDS * SHARD_TOKENS
 
 
 def estimate_data(
-    sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: dict[str, Any]
+    sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: DataSettings
 ) -> PreparedData | None:
-    """Prepare a sample of each source, and scale the result to the whole data. `settings` are those of `prepare`.
+    """Prepare a sample of each source, and scale the result to the whole data.
 
     Returns:
         None if preparing the whole data takes no longer. Otherwise the corpus has the estimated size, but it consists
@@ -41,9 +43,10 @@ def estimate_data(
     Raises:
         ConfigError: The sample cannot be used, or the data has no known end, or does not fit in memory.
     """
-    weights, tokens = settings["weights"], settings["tokens"]
+    weights = settings.mix.weights
+    tokens = settings.mix.tokens
     is_small_budget = (tokens or math.inf) <= SAMPLE_TOKENS
-    if is_small_budget and not settings["earlier_data"]:  # A later stage first skips the text of earlier stages.
+    if is_small_budget and not settings.split.earlier_data:  # A later stage first skips the text of earlier stages.
         return None
     samples, fractions = zip(
         *(_take_sample(source, SAMPLE_CHARACTERS / len(sources)) for source in sources), strict=True
@@ -51,9 +54,9 @@ def estimate_data(
     if min(fractions) == 1 and (is_small_budget or not (weights and tokens)):
         return None
     # The whole sample is read. A huge budget keeps the packing that any budget implies.
-    prepared = prepare(
-        samples, tokenizer, **settings | {"weights": (), "tokens": tokens and _MAX_TOKENS, "earlier_data": ()}
-    )
+    sample_mix = MixSettings(tokens=_MAX_TOKENS if tokens else None)
+    sample_split = replace(settings.split, earlier_data=())
+    prepared = prepare(samples, tokenizer, replace(settings, mix=sample_mix, split=sample_split))
     report = prepared.report
     counts = report.sources or [(sources[0].name, report.tokens)]
     sizes = [count / fraction for (_, count), fraction in zip(counts, fractions, strict=True)]

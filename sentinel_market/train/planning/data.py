@@ -6,7 +6,6 @@ import glob
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +24,7 @@ from sentinel_market.train.data.estimate import SAMPLE_TOKENS, estimate_data
 from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list, open_sources
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
+from sentinel_market.train.data.settings import DataSettings, MixSettings, RowSettings, SequenceSettings, SplitSettings
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.trained_rows import TrainedRows
@@ -80,25 +80,21 @@ def prepare_data(
     if sampling is not None:
         vocabulary = make_vocabulary(tokenizer, model.vocab_size)
         task = PromptTask(sampling=sampling, vocabulary=vocabulary)
-    prepare_sources = partial(
-        prepare,
-        weights=weights,
-        tokens=tokens,
-        mapping=mapping,
-        prompt=prompt,
-        completion=completion,
-        seq_len=model.seq_len,
-        max_seq_len=max_seq_len(model),
-        validation=validation,
-        earlier_data=earlier_data,
+    pairs = OBJECTIVES[objective].uses_pairs
+    settings = DataSettings(
+        rows=RowSettings(mapping=mapping, prompt=prompt, completion=completion, pairs=pairs, task=task),
+        mix=MixSettings(weights=weights, tokens=tokens),
+        split=SplitSettings(validation=validation, earlier_data=earlier_data),
+        sequences=SequenceSettings(
+            seq_len=model.seq_len,
+            max_seq_len=max_seq_len(model),
+            packing=not get_family(model).is_recurrent,
+            from_scratch=not model.is_pretrained,
+        ),
         seed=seed,
-        pairs=OBJECTIVES[objective].uses_pairs,
-        packing=not get_family(model).is_recurrent,
-        from_scratch=not model.is_pretrained,
-        task=task,
     )
     try:
-        prepared = _load_or_prepare(data, tokenizer, prepare_sources, dry_run=dry_run)
+        prepared = _load_or_prepare(data, tokenizer, settings, dry_run=dry_run)
     except DiskError as error:
         raise DiskError(f"{error} (the tokens go to {cache_folder()}, which XDG_CACHE_HOME moves)") from None
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1
@@ -121,10 +117,10 @@ def prepare_data(
 
 
 def _load_or_prepare(
-    data: Data, tokenizer: PreTrainedTokenizerBase, prepare_sources: partial[PreparedData], *, dry_run: bool
+    data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettings, *, dry_run: bool
 ) -> PreparedData:
-    settings = prepare_sources.keywords
-    sources, validation = open_sources(data), settings["validation"]
+    sources = open_sources(data)
+    validation = settings.split.validation
     names_data = parse_share(validation) is None and get_data_name(validation)
     path = cache.find_result(sources + (open_sources(validation) if names_data else []), tokenizer, settings)
     kept: PreparedData | None = cache.load(path) if path else None
@@ -132,7 +128,7 @@ def _load_or_prepare(
         return kept
     if dry_run and (estimate := estimate_data(sources, tokenizer, settings)):
         return estimate
-    prepared = prepare_sources(data, tokenizer)
+    prepared = prepare(data, tokenizer, settings)
     is_large = prepared.corpus.shards or prepared.report.tokens > SAMPLE_TOKENS
     if path and is_large and prepared.report.knows_earlier_rows:  # Otherwise a restored list would change the data.
         cache.save(path, prepared)

@@ -21,12 +21,12 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaT
 
 import sentinel_market
 from sentinel_market.network.testnet.process import HOST
-from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf, make_modelfile
 from sentinel_market.utils.errors import ConfigError
 from testbed.ports import find_free_port
+from testbed.preparing import prepare_with
 from testbed.servers import ROOT, run_server
 from testbed.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 from tests.support.own_tokenizers import HARD_TEXT, train_tokenizer
@@ -202,7 +202,7 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
     for template, arguments, reasoning, option in (*cases, ("llama3_2", {}, "", ""), ("qwen3", {}, "", "fold-system")):
         tokenizer = copy.deepcopy(make_tokenizer(template))
         tokenizer.chat_template = read_template_option(option, tokenizer) or read_template(template)
-        saved = prepare(make_rows(arguments, reasoning), tokenizer, max_seq_len=512, validation=0).saved_template
+        saved = prepare_with(make_rows(arguments, reasoning), tokenizer, max_seq_len=512, validation=0).saved_template
         tokenizer.chat_template = saved
         expected = [tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False) for chat in chats]
         Path("chat_template.jinja").write_text(str(saved), encoding="utf-8")

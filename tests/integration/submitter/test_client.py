@@ -122,7 +122,7 @@ def sam(
 def small_shards(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the submitter's data by many shards of 256 tokens, and suspend a job soon after one is missing."""
     monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 256)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", 8192)
     monkeypatch.setattr("verifier.rounds.shards.SHARD_WAIT_SECONDS", 5)  # It runs on the machine's clock.
     write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
 
@@ -417,7 +417,7 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 1024)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", 8192)
     write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(1000)])
     sam.coordinator.stop()
     sam.coordinator.settings = replace(sam.coordinator.settings, max_unaccepted_job_bytes=200_000)

@@ -22,7 +22,6 @@ from sentinel_market.engine.steps.step import compute_gradient, evaluate, mean_l
 from sentinel_market.engine.values.batches import Batch, Microbatch, make_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.prepare import prepare
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_claim
@@ -30,6 +29,7 @@ from sentinel_market.verification.evidence import decode_evidence, encode_eviden
 from sentinel_market.verification.rules import require_signed_claim, require_valid_batch
 from testbed.models import load_test_model, make_job_spec, pairs, to_state_dict, write_model
 from testbed.pipeline import Lie, compute_claims, load_batch, train_step
+from testbed.preparing import prepare_with
 from tests.unit.support import make_config
 from tests.unit.train.data.support import unpack_tokens
 
@@ -72,12 +72,12 @@ def test_losses_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path
         }
         for number in range(4 * steps + 1)
     ]
-    sequences = prepare(rows[1:], tokenizer, max_seq_len=128, validation=rows[:1], pairs=True).corpus.train
+    sequences = prepare_with(rows[1:], tokenizer, max_seq_len=128, validation=rows[:1], pairs=True).corpus.train
     texts = [tokenizer.decode(ids) for ids, _ in unpack_tokens(sequences)[::2]]
     rows_in_order = [rows[int(text.removeprefix("<|user|>").split()[0])] for text in texts]
 
     schedule = {"learning_rate": rate, "min_learning_rate": rate, "warmup_steps": 0, "steps": steps}
-    config = make_config(objective="dpo", objective_args={"beta": beta}, bits=32, weight_decay=0.0, **schedule)
+    config = make_config(objective="dpo", beta=beta, bits=32, weight_decay=0.0, **schedule)
     model = StageModel(section)
     start = state = Checkpoint.initial(model, 0)
     losses, accuracies = [], []
@@ -174,8 +174,8 @@ def test_the_targets_of_a_step_are_its_pairs(section: ModelSection, num_targets:
 
 
 def test_the_job_file_needs_adapters_and_one_stage(section: ModelSection) -> None:
-    spec = dpo_spec(section, pairs(), objective_args={"beta": 0.5}).checked()
-    assert training_config(spec).objective_args == {"beta": 0.5}
+    spec = dpo_spec(section, pairs(), beta=0.5).checked()
+    assert training_config(spec).beta == 0.5
     with pytest.raises(SpecError, match="needs --stages 1"):
         dpo_spec(section, pairs(), stages=2).checked()
     with pytest.raises(SpecError, match="use --method lora"):

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.corpus.sequences import IGNORED, Sequences, token_ids
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.templates import get_tokenizer
 
 OTHER_ROW = {"messages": [{"role": "user", "content": "Other?"}, {"role": "assistant", "content": "Other."}]}
@@ -67,7 +68,7 @@ def prepare_rows(rows: list[Any], family: str = "smollm2", **settings: Any) -> P
     """Prepare the rows as a JSONL file, and train on all of them."""
     validation = write("other.jsonl", jsonl([settings.pop("other_row", OTHER_ROW)]))
     settings = {"max_seq_len": 1024, "validation": validation} | settings
-    return prepare(write("a.jsonl", jsonl(rows)), get_tokenizer(family), **settings)
+    return prepare_with(write("a.jsonl", jsonl(rows)), get_tokenizer(family), **settings)
 
 
 def get_refusal(rows: list[Any], family: str = "smollm2", **settings: Any) -> str:

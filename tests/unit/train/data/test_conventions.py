@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import (
     OTHER_ROW,
     assistant,
@@ -552,7 +553,7 @@ def test_a_chat_that_pandas_wrote_to_csv() -> None:
     csv.writer(file).writerows(
         [["", "messages"], [0, [user("q"), assistant("WRONG", weight=0), user("r"), assistant("a")]]]
     )
-    prepared = prepare(
+    prepared = prepare_with(
         write("a.csv", file.getvalue()), get_tokenizer("smollm2"), validation=[OTHER_ROW], max_seq_len=512
     )
     assert taught(prepared) == ["U:q$ A:WRONG$ U:r$ A:«a$»"]

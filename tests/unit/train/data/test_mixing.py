@@ -20,13 +20,14 @@ from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards, write_shards
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.loading.files import read_rows
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, DiskError
 from testbed.models import make_job_spec
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import jsonl, marked_texts, report_text, write
 
 TOKENIZER = byte_tokenizer()
@@ -34,13 +35,13 @@ TOKENIZER = byte_tokenizer()
 
 @pytest.fixture(autouse=True)
 def small_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.train.data.prepare._MIN_FIRST_BLOCK", 2000)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.MAX_VALIDATION_TOKENS", 3000)
+    monkeypatch.setattr("sentinel_market.train.data.reading._MIN_FIRST_BLOCK", 2000)
+    monkeypatch.setattr("sentinel_market.train.data.reading.MAX_VALIDATION_TOKENS", 3000)
     monkeypatch.setattr("sentinel_market.train.data.loading.files.CHUNK_BYTES", 8000)
 
 
 def run(data: Any, **settings: Any) -> PreparedData:
-    return prepare(data, TOKENIZER, **{"seq_len": 64, "max_seq_len": 512} | settings)
+    return prepare_with(data, TOKENIZER, **{"seq_len": 64, "max_seq_len": 512} | settings)
 
 
 def make_text(letter: str, words: range) -> str:
@@ -97,7 +98,7 @@ def test_a_row_that_is_longer_than_the_budget_gets_only_its_share() -> None:
 
 @pytest.mark.parametrize("block_tokens", [600, 1 << 25])
 def test_a_source_below_its_share_is_repeated_evenly(block_tokens: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", block_tokens)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", block_tokens)
     write("b/1.jsonl", jsonl([*make_rows("b", 10), {"text": ""}]))
     write("b/2.jsonl", jsonl(make_rows("c", 10)))
     sources = [write("a.jsonl", jsonl(make_rows("a", 100))), "b"]

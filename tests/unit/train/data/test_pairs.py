@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.corpus.sequences import Sequences, are_pairs
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import assistant, get_refusal, marked_texts, prepare_rows, report_text, system, user
 from tests.unit.train.data.templates import get_tokenizer
 
@@ -140,7 +141,7 @@ def test_a_row_that_is_no_usable_pair_is_dropped(row: dict[str, Any], reason: st
 @pytest.mark.slow
 def test_pairs_of_one_prompt_are_never_in_both_parts() -> None:
     rows = [{"prompt": f"q{number % 20}", "chosen": f"a{number}", "rejected": "bad"} for number in range(100)]
-    corpus = prepare(rows, get_tokenizer("smollm2"), max_seq_len=1024, validation=0.2, pairs=True).corpus
+    corpus = prepare_with(rows, get_tokenizer("smollm2"), max_seq_len=1024, validation=0.2, pairs=True).corpus
     train, validation = (
         {decode_sides(part, row)[0].partition("«")[0] for row in range(len(part))}
         for part in (corpus.train, corpus.validation)

@@ -18,9 +18,10 @@ from transformers import AutoTokenizer
 
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import jsonl, report_text, unpack_tokens, write
 
 TOKENIZER = byte_tokenizer()
@@ -42,7 +43,7 @@ def chat(*turns: Any) -> list[dict[str, Any]]:
 
 
 def run(source: str, tokenizer: Any = TOKENIZER, **settings: Any) -> PreparedData:
-    prepared = prepare(source, tokenizer, **{"max_seq_len": 512} | settings)
+    prepared = prepare_with(source, tokenizer, **{"max_seq_len": 512} | settings)
     Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=len(tokenizer))
     return prepared
 

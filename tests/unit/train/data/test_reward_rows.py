@@ -16,11 +16,12 @@ from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.corpus.vocabulary import make_vocabulary
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.rewards.functions import call_function
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import assistant, jsonl, report_text, system, user, write
 from tests.unit.train.data.templates import get_tokenizer
 
@@ -36,7 +37,7 @@ def prepare_prompts(rows: Any, reward: Reward, **settings: Any) -> PreparedData:
     tokenizer = get_tokenizer("qwen3")
     sampling = SamplingSection(max_tokens=32, stop_tokens=(tokenizer.eos_token_id,), rewards=(reward,))
     task = PromptTask(sampling=sampling, vocabulary=make_vocabulary(tokenizer, len(tokenizer)))
-    return prepare(rows, tokenizer, **{"max_seq_len": 512, "validation": 0, "task": task} | settings)
+    return prepare_with(rows, tokenizer, **{"max_seq_len": 512, "validation": 0, "task": task} | settings)
 
 
 def read_first(rows: Any, reward: Reward, **settings: Any) -> tuple[str, RewardRow]:
@@ -153,7 +154,7 @@ def test_one_prompt_with_different_columns_is_no_duplicate() -> None:
 )
 def test_the_row_of_a_metric(row: dict[str, Any], pairs: bool, prompt: Any, columns: dict[str, Any]) -> None:
     train = [{"prompt": "other", "chosen": "a", "rejected": "b"} if pairs else {"text": "other"}]
-    (sample,) = prepare(train, get_tokenizer("smollm2"), max_seq_len=512, validation=[row], pairs=pairs).samples
+    (sample,) = prepare_with(train, get_tokenizer("smollm2"), max_seq_len=512, validation=[row], pairs=pairs).samples
     assert sample.row.prompt == prompt
     assert sample.row.references == ("a",)
     assert {name: sample.row.columns.get(name) for name in columns} == columns
@@ -169,7 +170,7 @@ def test_a_column_that_few_rows_have_is_a_keyword_in_every_step() -> None:
 
 def test_an_input_is_not_appended_to_a_formatted_prompt() -> None:
     with pytest.raises(ConfigError, match="already formatted"):
-        prepare(
+        prepare_with(
             [{"instruction": CHAT, "input": "i", "output": "a"}], get_tokenizer("qwen3"), max_seq_len=99, validation=0
         )
 

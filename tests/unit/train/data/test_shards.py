@@ -19,7 +19,6 @@ from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shar
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.loading.files import read_rows
-from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.prepare import prepare_run
@@ -27,6 +26,7 @@ from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.utils.files import cache_folder
 from testbed.models import make_job_spec, with_corpus
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import jsonl, marked_texts, write
 
 TOKENIZER = byte_tokenizer()
@@ -39,12 +39,12 @@ def small_sizes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A block has 50 rows, and a shard 8 sequences."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 8 * SEQ_LEN)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 50 * 64)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", 50 * 64)
     monkeypatch.setattr("sentinel_market.train.data.loading.files.CHUNK_BYTES", 100)
 
 
 def prepare_corpus(model: ModelSection, rows: list[Any] = ROWS, **settings: Any) -> tuple[TrainSpec, Corpus]:
-    corpus = prepare(write("a.jsonl", jsonl(rows)), TOKENIZER, seq_len=SEQ_LEN, max_seq_len=64, **settings).corpus
+    corpus = prepare_with(write("a.jsonl", jsonl(rows)), TOKENIZER, seq_len=SEQ_LEN, max_seq_len=64, **settings).corpus
     model = replace(model, seq_len=SEQ_LEN, vocab_size=len(TOKENIZER))
     spec = with_corpus(make_job_spec(model, batch_size=4, eval_sequences=0), corpus)
     return spec, read_corpus(spec, corpus.to_bytes())
@@ -60,7 +60,7 @@ def test_shards_hold_the_rows_of_one_file_mixed_across_blocks(
 ) -> None:
     _, corpus = prepare_corpus(lora, validation=0)
     assert prepare_corpus(lora, validation=0)[1].digest == corpus.digest
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 200 * 64)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", 200 * 64)
     _, whole = prepare_corpus(lora, validation=0)
 
     assert len(corpus.shards) == 23

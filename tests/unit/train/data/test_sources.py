@@ -13,8 +13,9 @@ import pyarrow
 import pytest
 
 from sentinel_market.engine.corpus.sequences import Sequences
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import OTHER_ROW, assistant, jsonl, marked_texts, report_text, user, write
 from tests.unit.train.data.templates import get_tokenizer
 
@@ -22,7 +23,7 @@ TOKENIZER = get_tokenizer("qwen3")
 
 
 def run(data: Any, **settings: Any) -> PreparedData:
-    return prepare(data, TOKENIZER, max_seq_len=512, **settings)
+    return prepare_with(data, TOKENIZER, max_seq_len=512, **settings)
 
 
 def rows_about(word: str, **columns: Any) -> list[dict[str, Any]]:

@@ -21,9 +21,10 @@ from transformers import PreTrainedTokenizerFast
 
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import cache_folder
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import assistant, jsonl, report_text, unpack_tokens, user, write
 
 SPECIAL = ["<s>", "</s>", "<turn>", "<unk>"]
@@ -74,7 +75,7 @@ def stream() -> Iterator[dict[str, str]]:
 def run_stage(sources: Any, earlier: list[PreparedData], **options: Any) -> PreparedData:
     data = [IterableDataset.from_generator(stream) if name == "stream" else name for name in sources]
     earlier_data = [stage.corpus.digest for stage in earlier]
-    return prepare(data, TOKENIZER, max_seq_len=256, earlier_data=earlier_data, **{"seq_len": 16} | options)
+    return prepare_with(data, TOKENIZER, max_seq_len=256, earlier_data=earlier_data, **{"seq_len": 16} | options)
 
 
 def list_train_parts(corpus: Corpus) -> list[Sequences]:
@@ -117,7 +118,7 @@ def test_no_stage_validates_on_a_trained_token(stages: list[dict[str, Any]], sha
             options["validation"] = ""
         weight = options.pop("first_weight")
         weights = [weight] + [1] * (len(sources) - 1) if weight else []
-        with patch("sentinel_market.train.data.prepare.BLOCK_TOKENS", options.pop("block_tokens")):
+        with patch("sentinel_market.train.data.reading.BLOCK_TOKENS", options.pop("block_tokens")):
             earlier.append(run_stage(sources, earlier, weights=weights, **options))
         trained |= find_targets(*list_train_parts(earlier[-1].corpus))
         assert trained.isdisjoint(find_targets(earlier[-1].corpus.validation))
@@ -150,7 +151,7 @@ def test_a_row_stays_on_its_side_of_the_split_under_another_prompt(change: dict[
 def test_a_stage_goes_on_in_each_source_and_says_what_it_repeats(
     source: str, block_tokens: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", block_tokens)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", block_tokens)
     write("more.txt", " ".join(WORDS[1300:2200] if source in ("book.txt", "folder", "stream") else WORDS[:900]))
     options = {"weights": [1, 1], "tokens": 160, "seq_len": 32, "validation": 0.05}
     stages: list[PreparedData] = []
@@ -218,7 +219,7 @@ def test_a_copy_in_another_source_is_not_trained_on_the_validated_end() -> None:
 
 @pytest.mark.parametrize("source", ["book.txt", "texts.jsonl"])
 def test_each_piece_of_a_text_begins_with_the_start_token(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 500)
+    monkeypatch.setattr("sentinel_market.train.data.reading.BLOCK_TOKENS", 500)
     corpus = run_stage([source, "folder"], [], from_scratch=True).corpus
     pieces = [ids for part in (*list_train_parts(corpus), corpus.validation) for ids, _ in unpack_tokens(part)]
     words = sorted(token for ids in pieces for token in ids[1:] if token >= len(SPECIAL))
@@ -229,6 +230,6 @@ def test_each_piece_of_a_text_begins_with_the_start_token(source: str, monkeypat
 
 
 def test_a_model_without_a_start_token_gets_none() -> None:
-    corpus = prepare("book.txt", make_tokenizer(adds_bos=False), seq_len=16, max_seq_len=16).corpus
+    corpus = prepare_with("book.txt", make_tokenizer(adds_bos=False), seq_len=16, max_seq_len=16).corpus
 
     assert all(ids[1] == ids[0] + 1 for ids, _ in unpack_tokens(corpus.train))

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import assistant, marked_texts, report_text, system, user, write
 from tests.unit.train.data.templates import get_tokenizer
 
@@ -34,7 +35,7 @@ def tokenizer_with(option: str, family: str = "smollm2", **attributes: Any) -> A
 
 
 def run(rows: Any, tokenizer: Any, **settings: Any) -> PreparedData:
-    return prepare(rows, tokenizer, **{"max_seq_len": 512, "validation": 0} | settings)
+    return prepare_with(rows, tokenizer, **{"max_seq_len": 512, "validation": 0} | settings)
 
 
 def taught(rows: Any, tokenizer: Any, **settings: Any) -> list[str]:

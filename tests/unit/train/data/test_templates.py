@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import (
     OTHER_ROW,
     assistant,
@@ -188,7 +188,7 @@ def loop(turn: str, condition: str = "true", prompt: str = "a:") -> str:
 )
 def test_a_template_that_loses_a_part_is_refused(template: str | None, chat: str, sentence: str) -> None:
     with pytest.raises(ConfigError, match=f"^row 1 of the list .*{sentence}"):
-        prepare([CHATS[chat], OTHER_ROW], with_template(template), max_seq_len=512)
+        prepare_with([CHATS[chat], OTHER_ROW], with_template(template), max_seq_len=512)
 
 
 @pytest.mark.parametrize(
@@ -205,13 +205,13 @@ def test_a_template_that_loses_a_part_is_refused(template: str | None, chat: str
 )
 def test_odd_templates_teach_the_answer_and_one_end_token(template: Any, wanted: str) -> None:
     tokenizer = with_template(template)
-    prepared = prepare([{"prompt": "q", "completion": "b"}], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
+    prepared = prepare_with([{"prompt": "q", "completion": "b"}], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
     assert marked_texts(prepared.corpus.train, tokenizer) == [wanted]
 
 
 def test_rows_with_tools_get_the_template_for_tools() -> None:
     tokenizer = with_template({"default": loop("{{ m.content }}"), "tool_use": get_tokenizer("qwen3").chat_template})
-    prepared = prepare([CHATS["tools without a call"]], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
+    prepared = prepare_with([CHATS["tools without a call"]], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
     assert marked_texts(prepared.corpus.train, tokenizer)[0].startswith("<|im_start|>system\nTools: ")
 
 
@@ -219,7 +219,7 @@ def test_an_end_token_that_is_not_marked_as_special_is_not_doubled() -> None:
     tokenizer = copy.deepcopy(get_tokenizer("mistral"))
     tokenizer.add_tokens(["<|im_end|>"])
     tokenizer.chat_template = loop("{{ m.content }}")
-    prepared = prepare([{"prompt": "q", "completion": "b"}], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
+    prepared = prepare_with([{"prompt": "q", "completion": "b"}], tokenizer, validation=[OTHER_ROW], max_seq_len=512)
     assert marked_texts(prepared.corpus.train, tokenizer) == ["u:q<|im_end|>a:«b<|im_end|>»"]
 
 

@@ -91,10 +91,10 @@ def test_little_is_read_ahead() -> None:
 def test_the_corpus_is_the_same_on_any_number_of_cores() -> None:
     write("a.jsonl", jsonl({"text": text} for text in TEXTS))
     program = (
-        "from sentinel_market.train.data.prepare import prepare;"
+        "from testbed.preparing import prepare_with;"
         "from tests.unit.train.data.templates import get_tokenizer; import os;"
         "tokenizer = get_tokenizer('llama3');"
-        "run = lambda: print(prepare('a.jsonl', tokenizer, max_seq_len=64, tokens=50_000).corpus.digest);"
+        "run = lambda: print(prepare_with('a.jsonl', tokenizer, max_seq_len=64, tokens=50_000).corpus.digest);"
         "run(); os.environ['TOKENIZERS_PARALLELISM'] = 'false'; run()"
     )
     settings = {"RAYON_NUM_THREADS": "7", "TOKENIZERS_PARALLELISM": "true"}

@@ -8,8 +8,9 @@ import pytest
 
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.utils.errors import ConfigError
+from testbed.preparing import prepare_with
 from tests.unit.train.data.support import jsonl, write
 
 TOKENIZER = byte_tokenizer()
@@ -17,7 +18,7 @@ FACTS = [{"prompt": f"Who sits in room {room:02}?", "completion": f"Person {room
 
 
 def run(data: Any, **settings: Any) -> PreparedData:
-    return prepare(data, TOKENIZER, **{"max_seq_len": 512} | settings)
+    return prepare_with(data, TOKENIZER, **{"max_seq_len": 512} | settings)
 
 
 def share(prepared: PreparedData) -> float:

@@ -15,7 +15,6 @@ import datasets
 import pytest
 
 import sentinel_market
-from lab.bench.restarts import Counts, count_work
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import make_quote
@@ -30,6 +29,7 @@ from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.settings import load_settings
 from testbed.models import write_model
 from tests.support.command_line import CommandLine
+from tests.support.counted_work import Counts, count_work
 from tests.unit.submitter.support import NETWORK, chat_rows, interrupt, summary_text
 from tests.unit.train.data.support import jsonl, write
 
@@ -52,8 +52,8 @@ def small_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
     monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 512)
     for name, value in {
-        "prepare.BLOCK_TOKENS": 8000,
-        "prepare._MIN_FIRST_BLOCK": 2000,
+        "reading.BLOCK_TOKENS": 8000,
+        "reading._MIN_FIRST_BLOCK": 2000,
         "estimate.BLOCK_TOKENS": 8000,
         "estimate.SAMPLE_CHARACTERS": 8000,
         "estimate.SAMPLE_TOKENS": 2000,

@@ -1,0 +1,354 @@
+"""Reads each source of a dataset in blocks of tokenized rows, so that only a few blocks are in memory at a time.
+
+`data.prepare` calls `read_sources`. Each `Source` then gives its part of the validation set, and its training groups.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from sentinel_market.engine.config.spec import PPM
+from sentinel_market.train.data.cache import TokenCache, find_folder
+from sentinel_market.train.data.errors import NoDataError
+from sentinel_market.train.data.loading.sources import (
+    Data,
+    DataFile,
+    DataSource,
+    get_data_name,
+    open_sources,
+    require_no_validation_file,
+)
+from sentinel_market.train.data.parsing.columns import ColumnMap
+from sentinel_market.train.data.report import DataReport
+from sentinel_market.train.data.settings import MixSettings
+from sentinel_market.train.data.splitting import (
+    DEFAULT_VALIDATION_PPM,
+    count_tokens,
+    is_far_from,
+    parse_share,
+    remove_overlap,
+    split_off_validation,
+)
+from sentinel_market.train.data.tokenization.documents import DocumentGroup
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
+from sentinel_market.train.data.trained_rows import TrainedRows
+from sentinel_market.train.data.truncation import cut_texts
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+BLOCK_TOKENS: Final = 1 << 25
+"""A block of rows ends after this many tokens."""
+MAX_VALIDATION_TOKENS: Final = 1 << 21
+"""A separate validation set is read up to this many tokens, because every party of a job downloads it."""
+_MIN_FIRST_BLOCK: Final = 65_536
+"""However small its share of the budget, a source's first block has this many tokens to split a validation set off."""
+_MIN_ROW_TOKENS: Final = 64
+"""A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
+
+_Row = TypeVar("_Row", EncodedRow, DocumentGroup)
+
+
+class Truncate(Protocol):
+    """Step 4 of the data pipeline, for the rows of one objective."""
+
+    def __call__(self, name: str, rows: list[EncodedRow], seq_len: int, *, report: DataReport) -> list[DocumentGroup]:
+        """Return the groups that fit the sequence length. Raises ConfigError if no row of the data `name` is left."""
+
+
+class Source:
+    """One source. Its first block of `size` tokens and its validation set are read at once, and the rest on demand.
+
+    Attributes:
+        share: Its share of the tokens, from 0 to 1.
+        rows: The training rows of the first block.
+        validation_rows: Its separate validation set, if it has one.
+        validation_from: The name of that set, or else of the source.
+    """
+
+    def __init__(
+        self,
+        files: DataSource,
+        validation: Data | float,
+        column_map: ColumnMap,
+        *,
+        reopen: Callable[[], DataSource],
+        share: float,
+        size: float,
+        make_encoder: Callable[[], Encoder],
+        report: DataReport,
+    ) -> None:
+        report.left_out += files.left_out
+        self._encode = partial(encode_files, files.name, column_map=column_map)
+        self._make_encoder = make_encoder
+        self.reader = self._encode(files.train, encoder=make_encoder(), report=report)
+        rows = take_block(self.reader, size)
+        if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
+            rows += take_block(self.reader, share * BLOCK_TOKENS)
+        self._num_first_rows = len(rows)
+        self._has_splits = _has_training_rows(rows)
+        ppm = parse_share(validation)
+        validation_rows = _read_validation(
+            files, validation if ppm is None else None, column_map, encoder=make_encoder(), report=report
+        )
+        if self._has_splits:
+            rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
+        else:
+            report.unused_columns.add("split")  # It would leave no training row.
+        if column_map.has_reset:
+            distinct = _tell_copies_apart(rows + validation_rows, report)
+            rows, validation_rows = distinct[: len(rows)], distinct[len(rows) :]
+        self.name = files.name
+        self.share = share
+        self.rows = rows
+        self.validation_rows = validation_rows
+        self.validation_from = report.validation_from if validation_rows else files.name
+        self._reopen = reopen
+        self._block_tokens = size / 16  # The later blocks are smaller, so that little is read beyond the budget.
+        self._is_read = self._has_later_blocks = False
+        self._ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
+        self._column_map = column_map
+        self._report = report
+        self._train: list[DocumentGroup] = []
+
+    def split(self, truncate: Truncate, seq_len: int, seed: int, earlier: TrainedRows) -> list[DocumentGroup]:
+        """Return the validation groups, and keep the rest of the first block for `read_epoch`."""
+        groups = self._train = truncate(self.name, self.rows, seq_len, report=self._report)
+        if self.validation_rows:
+            groups = truncate(self.validation_from, self.validation_rows, seq_len, report=self._report)
+        elif not self._ppm:
+            return []
+        if earlier.missing:
+            raise ConfigError(
+                f"{earlier.missing[0]} is missing or damaged, so the rows on which an earlier stage has trained are "
+                "unknown; repeat that stage's command with a new --out until it shows its plan, or start a new stage "
+                "with --validation 0"
+            )
+        trained, untrained = earlier.separate(groups)
+        if self.validation_rows:
+            if trained:
+                note = "an earlier stage has trained on the text, so it cannot serve for validation"
+                self._report.notes[note] += len(trained)
+            return untrained
+
+        # The source has no validation set of its own, so one is split off its untrained groups.
+        wanted = max(1, count_tokens(groups) * self._ppm // PPM)
+        self._train, validation = split_off_validation(untrained, wanted, seed, trained=trained)
+        if trained:  # The report explains why the validation set may be small or empty.
+            return validation
+        self._report.misses_share |= is_far_from(count_tokens(validation), wanted)
+        if not validation:
+            pairs = self._column_map.pairs
+            more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
+            raise ConfigError(f"{self.name} is too small for a validation split; provide {more}, or add --validation 0")
+        return validation
+
+    def read_epoch(
+        self, truncate: Truncate, seq_len: int, validation: list[DocumentGroup], earlier: TrainedRows
+    ) -> Iterator[DocumentGroup]:
+        """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
+        read_blocks = partial(self._read_blocks, truncate, seq_len, validation)
+        has_trained, is_first_epoch = False, not self._is_read
+        for trained, untrained in map(earlier.separate, read_blocks()):
+            has_trained |= bool(trained)
+            if trained and is_first_epoch:
+                note = "an earlier stage has trained on the text, so it comes last, and cannot serve for validation"
+                self._report.notes[note] += len(trained)
+            yield from cut_texts(untrained, seq_len)
+        if has_trained:
+            for trained, _ in map(earlier.separate, read_blocks()):
+                for group in cut_texts(trained, seq_len):
+                    self._report.repeated_tokens += group.num_tokens
+                    yield group
+
+    def _read_blocks(
+        self, truncate: Truncate, seq_len: int, validation: list[DocumentGroup]
+    ) -> Iterator[list[DocumentGroup]]:
+        """Yield the training groups of each block, except those that are in the validation set of any source."""
+        report = DataReport() if self._is_read else self._report  # Only the first pass reports what it drops.
+        rows: Iterator[EncodedRow] = self.reader
+        if self._has_later_blocks:  # The reader has ended, and only the first block is still in memory.
+            all_rows = self._encode(self._reopen().train, encoder=self._make_encoder(), report=report)
+            rows = islice(all_rows, self._num_first_rows, None)
+        self._is_read = True
+        # A lone source that has split its own validation set off has no overlap with it.
+        may_overlap = self.share < 1 or self.validation_rows
+        yield _drop_overlap(self._train, validation, report) if may_overlap else self._train
+        while block := take_block(rows, self._block_tokens):
+            self._has_later_blocks = True
+            if self._has_splits:
+                block = _drop_other_splits(block, report)
+            with suppress(ConfigError):  # No row of this block is left, which the report shows.
+                yield _drop_overlap(truncate(self.name, block, seq_len, report=report), validation, report)
+
+
+def read_sources(
+    data: Data,
+    column_map: ColumnMap,
+    mix: MixSettings,
+    *,
+    validation: Data | float,
+    seed: int,
+    tokenizer: PreTrainedTokenizerBase,
+    encoder: Encoder,
+    report: DataReport,
+) -> list[Source]:
+    """Open each source, and tokenize its first block and its separate validation set. Raises ConfigError."""
+    cache_folder = find_folder(tokenizer)
+    opened = open_sources(data)
+    is_mixture = len(opened) > 1
+    column_map = replace(column_map, is_optional=is_mixture and not column_map.templates)
+
+    def shuffle(files: DataSource) -> DataSource:
+        if mix.tokens:  # The budget may end before the last file, and files are often sorted by topic or date.
+            random.Random(seed).shuffle(files.train)
+        return files
+
+    def reopen(index: int) -> DataSource:
+        return shuffle(open_sources(data)[index])
+
+    def make_encoder() -> Encoder:
+        return encoder.with_cache(TokenCache(cache_folder))
+
+    sources = []
+    for index, share in enumerate(normalize_weights(mix.weights, len(opened))):
+        files = shuffle(opened[index])
+        if is_mixture:
+            require_no_validation_file(files)
+        size = share * get_block_tokens(column_map)
+        if mix.tokens:
+            needed_tokens = max(share * mix.tokens, _MIN_FIRST_BLOCK)
+            size = min(size, needed_tokens)
+        source = Source(
+            files,
+            validation,
+            column_map,
+            reopen=partial(reopen, index),
+            share=share,
+            size=size,
+            make_encoder=make_encoder,
+            report=report,
+        )
+        sources.append(source)
+        if parse_share(validation) is None and get_data_name(validation):
+            validation = 0  # The user's validation set has been read with the first source, and serves all.
+    return sources
+
+
+def get_block_tokens(column_map: ColumnMap) -> float:
+    """Return the tokens of a block. Only supervised data is sharded, so pairs and prompts are one endless block."""
+    if column_map.pairs or column_map.prompts:
+        return math.inf
+    return BLOCK_TOKENS
+
+
+def normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]:
+    """Return each source's share of the tokens. Raises ConfigError unless each source has one weight, or none has."""
+    weights = weights or [1] * num_sources
+    if len(weights) != num_sources:
+        raise ConfigError(f"--data-weights needs one number for each source; give {num_sources}, not {len(weights)}")
+    return [weight / math.fsum(weights) for weight in weights]
+
+
+def take_block(rows: Iterable[_Row], max_tokens: float) -> list[_Row]:
+    """Return the next rows, up to and including the one that reaches `max_tokens`."""
+    block = []
+    num_tokens = 0
+    for row in rows:
+        block.append(row)
+        num_tokens += max(row.num_tokens, _MIN_ROW_TOKENS)
+        if num_tokens >= max_tokens:
+            break
+    return block
+
+
+def _read_validation(
+    source: DataSource, validation: Data | None, column_map: ColumnMap, *, encoder: Encoder, report: DataReport
+) -> list[EncodedRow]:
+    """Return the validation rows that the user or the data names, if any.
+
+    `validation` is None if the user asked for a fraction of the training rows. The data's own split is not used then.
+    """
+
+    def read(name: str, files: list[DataFile]) -> list[EncodedRow]:
+        with closing(encode_files(name, files, column_map=column_map, encoder=encoder, report=report)) as rows:
+            return take_block(rows, MAX_VALIDATION_TOKENS)
+
+    # The first of these that has rows is taken: the user's choice, the validation files, the test files.
+    validation_rows: list[EncodedRow] = []
+    opened = list(source.train)
+    other_files = source.validation + source.test
+    if validation is not None and get_data_name(validation):
+        report.validation_from = get_data_name(validation)
+        for given in open_sources(validation):
+            files = given.evaluation_files
+            validation_rows += read(given.name, files)
+            opened += files
+            other_files += given.train + given.validation + given.test
+            report.left_out += given.left_out
+    for files in (source.validation, source.test):
+        if files and not validation_rows and validation is not None:
+            label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")
+            opened += files
+            try:
+                validation_rows = read(label, files)
+                report.validation_from = label
+            except NoDataError as error:  # Test files often have no answers.
+                report.left_out.append(str(error))
+    opened_paths = {Path(file.name).resolve() for file in opened}
+    unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
+    report.left_out += [f"{name} is used for neither training nor validation" for name in sorted(unopened)]
+    return validation_rows
+
+
+def _apply_split_column(
+    rows: list[EncodedRow], validation_rows: list[EncodedRow], report: DataReport, *, may_validate: bool
+) -> tuple[list[EncodedRow], list[EncodedRow]]:
+    """Return the training and validation rows by their column `split`."""
+    for split in ("validation", "test"):
+        if validation_rows or not may_validate:
+            break
+        validation_rows = [row for row in rows if row.split == split]
+        if validation_rows:
+            report.validation_from = f"the rows of the {split} split"
+            rows = [row for row in rows if row.split != split]
+    return _drop_other_splits(rows, report), validation_rows
+
+
+def _has_training_rows(rows: list[EncodedRow]) -> bool:
+    return any(row.split in (None, "train") for row in rows)
+
+
+def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
+    for row in rows:
+        if row.split not in (None, "train"):
+            reason = f"the column split says {row.split}, but that split is not used for validation"
+            report.drop(reason, row.group.location)
+    return [row for row in rows if row.split in (None, "train")]
+
+
+def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
+    """Give each row its own identity if most rows are copies. They are then placeholders for the tasks of `reset`."""
+    if 2 * len({row.group.fingerprints for row in rows}) > len(rows):
+        return rows
+    report.notes["copies may be in both splits, because reset is assumed to draw the task"] = len(rows)
+    return [replace(row, group=row.group.with_identity(index.to_bytes(8))) for index, row in enumerate(rows)]
+
+
+def _drop_overlap(
+    groups: list[DocumentGroup], validation: list[DocumentGroup], report: DataReport
+) -> list[DocumentGroup]:
+    kept, overlap = remove_overlap(groups, validation)
+    for group in overlap:
+        report.drop("also in the validation set", group.location)
+    return kept
