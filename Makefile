@@ -28,7 +28,7 @@ VENDOR := sentinel_market/coordinator/static/vendor
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo demo-run bench bench-programs bench-swarm bench-paper test test-slow test-all test-contracts test-python test-services wheel
+.PHONY: help setup setup-dev contracts demo demo-run bench-programs bench-paper test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
@@ -160,14 +160,8 @@ demo-run: ## play an open run on this machine: backers fund a tiny model, and vo
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo-run $(ARGS)
 
-bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'
-	@$(BIN)/python -m lab.bench.seeds $(ARGS)
-
 bench-programs: setup ## the real programs: the CPU time of a job against plain peft
 	@$(BIN)/python -m lab.bench.cost
-
-bench-swarm: setup-dev ## a scale model of swarms with up to 64 replicas; needs SeaweedFS; takes hours
-	@$(BIN)/python -m lab.bench.scaling
 
 bench-paper: setup-dev ## the paper's experiment with 32 workers, and the README's figure of it; about 7 minutes
 	@$(BIN)/python -m lab.bench.paper --figure docs/images/paper.svg

@@ -82,25 +82,18 @@ def make_environment(folder: Path) -> int:
     return len(packages)
 
 
-def copy_release(folder: Path, *, is_compatible: bool) -> Path:
-    """Copy this checkout as the next release. If it is not compatible, it has the next protocol and numerics too."""
+def make_next_release(folder: Path, head: str) -> None:
+    """Copy this checkout as a release that is not compatible, and add a revision after `head` to its database."""
     for package in ("sentinel_market", "worker", "verifier"):
         shutil.copytree(ROOT / package, folder / package)
     (folder / "node_modules").symlink_to(ROOT / "node_modules")
-    major, minor, patch = Version(__version__).release
-    changes = {__version__: f"{major}.{minor}.{patch + 1}" if is_compatible else f"{major}.{minor + 1}.0"}
-    if not is_compatible:
-        for name, number in (("PROTOCOL", PROTOCOL_VERSION), ("NUMERICS", NUMERICS_VERSION)):
-            changes[f"{name}_VERSION: Final = {number}"] = f"{name}_VERSION: Final = {number + 1}"
+    major, minor, _ = Version(__version__).release
+    changes = {__version__: f"{major}.{minor + 1}.0"}
+    for name, number in (("PROTOCOL", PROTOCOL_VERSION), ("NUMERICS", NUMERICS_VERSION)):
+        changes[f"{name}_VERSION: Final = {number}"] = f"{name}_VERSION: Final = {number + 1}"
     versions = folder / "sentinel_market" / "utils" / "version.py"
     for old, new in changes.items():
         versions.write_text(versions.read_text().replace(old, new))
-    return folder
-
-
-def make_next_release(folder: Path, head: str) -> None:
-    """Copy this checkout as a release that is not compatible, and add a revision after `head` to its database."""
-    copy_release(folder, is_compatible=False)
     revision = folder / "sentinel_market/coordinator/database/migrations/versions/next.py"
     revision.write_text(_REVISION.format(head=head))
 

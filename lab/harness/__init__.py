@@ -1,4 +1,1 @@
-"""Small models, data and an in-process pipeline, which the benchmarks and the tests share.
-
-Start with `workloads.py` for what is trained, and `pipeline.py` for how a step is computed.
-"""
+"""What the benchmarks share: their tables, and the count of a step's kernels on a simulated GPU."""

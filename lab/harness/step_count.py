@@ -28,9 +28,6 @@ from sentinel_market.protocol.job import JobSpec
 from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from testbed.simulated_cuda.inductor import generate_triton, require_triton
 
-SLOW_LAUNCH_SECONDS: Final = 30e-6
-"""The time of a launch outside a CUDA graph that the benchmarks of sampling and of local training assume."""
-
 _HALF_FLOPS: Final = 0.85 * 165.2e12
 _FP32_FLOPS: Final = 0.85 * 82.6e12
 _ATTENTION_FLOPS: Final = 0.7 * 165.2e12

@@ -54,7 +54,7 @@ _WEIGHT_READING_TOKENS_ON_GPU: Final = 80
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests, as measured on one CPU core. More cores are faster, but no machine lists them."""
 _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU: Final = 40_000
-"""The optimizer on a GPU takes as long as this many bf16 FLOPs. `lab.bench.optimizer` calculates its time."""
+"""The optimizer on a GPU takes as long as this many bf16 FLOPs. That is calculated from its kernels."""
 _INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
 _INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
 """The cost of a local step's AdamW in FLOPs. It moves about 170 bytes per parameter, at about 80 FLOPs per byte."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -18,7 +17,6 @@ from xml.etree import ElementTree
 import psutil
 import pytest
 
-from lab.bench.seeds import describe_runs
 from lab.demo.summary import Summary, find_failures
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
@@ -148,9 +146,6 @@ def test_the_files_are_of_use_without_the_network(demo: FinishedDemo, tmp_path: 
     honest, limit, false = (float(point.split(",")[1]) for point in (metric[-2], threshold[-1], metric[-1]))
     assert min(honest, false) < limit < max(honest, false)
     assert sum("is slashed 6.00 TEST" in text for text in figure.itertext()) == 2
-
-    run = {"summary": json.loads((demo.folder / "summary.json").read_text()), "failed": [], "seconds": 1}
-    assert describe_runs([run]).startswith("cheats banned 2/2, 1 by the EMA check  honest harmed 0/2")
 
 
 def test_each_check_of_the_demo_can_fail(demo: FinishedDemo) -> None:

@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from lab.bench import churn
 from lab.bench.programs import post_job
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.steps.checkpoint import Checkpoint
@@ -32,6 +31,7 @@ from testbed.market import make_spec
 from testbed.models import chats, load_test_model, write_model
 from testbed.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
 from tests.integration.programs.checks import train_honestly
+from tests.support import churn
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.bench.shards import run_job, stage_bytes
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from testbed.models import write_model
+from tests.support.sharded_job import run_job, stage_bytes
 from tests.unit.submitter.support import chat_rows, write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]

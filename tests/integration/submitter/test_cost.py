@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lab.bench.cost_split import SCENARIOS, run_scenario
 from testbed.localnet import LocalNet
+from tests.support.cost_split import SCENARIOS, run_scenario
 
 pytestmark = pytest.mark.chain
 

@@ -8,19 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from lab.bench import seeds
+from lab import bench
 
-FOLDER = Path(seeds.__file__).parent
+FOLDER = Path(bench.__file__).parent
 SHARED_MODULES = {
     "__init__",
-    "grpo_loss",
-    "link",
     "local_rounds",
     "paper_figure",
     "paper_jobs",
     "peft_loop",
     "programs",
-    "scale_model",
 }
 BENCHMARKS = sorted({path.stem for path in FOLDER.glob("*.py")} - SHARED_MODULES)
 
@@ -41,19 +38,3 @@ def test_a_benchmark_answers_help(
 def test_the_readme_names_every_benchmark() -> None:
     readme = (FOLDER.parent / "README.md").read_text()
     assert [name for name in BENCHMARKS if f"`{name}`" not in readme] == []
-
-
-def test_a_seed_that_has_finished_is_not_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    started = []
-
-    def run_demo(seed: int, out: Path, *, offline: bool) -> seeds.DemoRun:
-        started.append(seed)
-        summary = {"workers": [], "task": {"exact_after": 1.0}}
-        return {"seed": seed, "offline": offline, "seconds": 1, "failed": [], "summary": summary}
-
-    monkeypatch.setattr(seeds, "run_demo", run_demo)
-    for seed_range in ("0-1", "0-2"):
-        monkeypatch.setattr(sys, "argv", ["seeds", "--seeds", seed_range, "--file", str(tmp_path / "seeds.jsonl")])
-        seeds.main()
-
-    assert started == [0, 1, 2]

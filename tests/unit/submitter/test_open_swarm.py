@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from lab.bench.staffing import make_open_request, measure
 from lab.bench.swarm_price import make_scaling_request
 from sentinel_market.protocol.market import Terms
 from sentinel_market.submitter import Options
@@ -16,6 +15,7 @@ from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost, wo
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration
+from tests.support.staffing import make_open_request, measure
 from tests.unit.submitter.support import quote, summary_text
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 import torch
 
-from lab.bench.optimizer import QWEN3_06B
+from lab.bench.price_table import llama_config
 from sentinel_market.engine.compute import kernels
 from sentinel_market.engine.conformance.self_test import check_optimizer
 from sentinel_market.engine.layers import layer_runner
@@ -43,6 +43,10 @@ from tests.support.variants import soak
 from tests.unit.estimates.test_gpu_memory import make_spec
 from tests.unit.submitter.support import chat_rows, sparse_model
 
+QWEN3_06B = llama_config(
+    1024, 3072, layers=28, heads=16, model_type="qwen3", head_dim=128, vocab_size=151_936, tie_word_embeddings=True
+)
+
 pytestmark = pytest.mark.slow
 
 WORST_CARD: Final = Gpu(other_rounding=True)
@@ -70,12 +74,12 @@ def _train_on_host(base: Path, folder: Path) -> RunRecord:
         return train(plan(base, folder), folder / "model")
 
 
-def plan(base: Path, folder: Path, rows: Any = None, *, gpu_gb: int = 24, **changes: Any) -> LocalPlan:
+def plan(base: Path, folder: Path, rows: Any = None, *, gpu_gb: int = 24, out: Path | None = None, **changes: Any) -> LocalPlan:
     """Plan a run for an RTX 4090. It sets the home of this process, which is a child that sees the device."""
     os.environ["SENTINEL_HOME"] = str(folder / "home")
     hardware = MACHINES["24gb"].model_copy(update={"gpu_bytes": gpu_gb * 10**9})
     with mock.patch.object(local, "measure_hardware", return_value=hardware):
-        return tune.plan_run(base, rows or chat_rows(24), replace(OPTIONS, **changes), load_settings())
+        return tune.plan_run(base, rows or chat_rows(24), replace(OPTIONS, **changes), load_settings(), out=out)
 
 
 def train(planned: LocalPlan, folder: Path) -> RunRecord:
@@ -127,10 +131,10 @@ def test_an_interrupted_run_resumes_to_the_files_of_the_host(base: Path, on_host
     with fail_after_call(checkpoint, "adamw_step_", 2, KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         train(plan(base, tmp_path), tmp_path / "stopped")
     assert read_record(tmp_path / "stopped").checkpoint == on_host.validation[1].checkpoint
-    again = plan(base, tmp_path)
+    again = plan(base, tmp_path, out=tmp_path / "stopped")
     assert "resumes after step 1" in again.warnings[-1]
     with expect_warnings(0):
-        assert train(again, tmp_path / "model").files == on_host.files
+        assert train(again, again.folder).files == on_host.files
 
 
 @pytest.mark.parametrize(
@@ -146,12 +150,12 @@ def test_a_fault_costs_one_warning_and_no_bit(base: Path, on_host: RunRecord, tm
 @pytest.mark.soak
 @on_gpu(WORST_CARD)
 def test_an_overflow_leaves_the_step_before_it(base: Path, on_host: RunRecord, tmp_path: Path) -> None:
-    with closing(loop.LocalRun(plan(base, tmp_path), tmp_path)) as run:
+    with closing(loop.LocalRun(plan(base, tmp_path), tmp_path / "run")) as run:
         steps = run.train()
         list(islice(steps, 2))
         with mock.patch.object(kernels, "sqrt", lambda x: x * torch.nan), pytest.raises(DivergedError):
             next(steps)
-        assert run.write_result(tmp_path / "model").checkpoint == on_host.validation[1].checkpoint
+        assert run.write_result().checkpoint == on_host.validation[1].checkpoint
 
 
 @on_gpu()
@@ -159,7 +163,7 @@ def test_a_step_copies_no_weights_and_no_gradient(base: Path, tmp_path: Path) ->
     train(plan(base, tmp_path, steps=1), tmp_path / "reference")
     pairs = [{"prompt": f"{number}?", "chosen": "Yes", "rejected": "No"} for number in range(24)]
     planned = plan(base, tmp_path, pairs, objective="dpo", adapter=str(tmp_path / "reference"), eval_steps=2)
-    with closing(loop.LocalRun(planned, tmp_path)) as run, mock.patch.object(run, "_save"):
+    with closing(loop.LocalRun(planned, tmp_path / "run")) as run, mock.patch.object(run, "_save"):
         steps = run.train()
         next(steps)
         with trace_kernels() as launches:
@@ -196,7 +200,7 @@ def test_a_full_card_gives_up_the_kept_layers_before_the_optimizer(tmp_path: Pat
     with (
         expect_warnings(0),
         mock.patch.object(layer_runner.log, "warning") as warning,
-        closing(loop.LocalRun(planned, tmp_path)) as run,
+        closing(loop.LocalRun(planned, tmp_path / "run")) as run,
         use_gpu(Gpu(has_values=False, memory_gib=3)),
     ):
         list(islice(run.train(), 2))
@@ -216,13 +220,13 @@ def test_replicas_merge_on_the_gpu_with_the_bits_of_the_host(base: Path, tmp_pat
     options: dict[str, Any] = {"replicas": 2, "steps": 4, "eval_steps": 4, "bits": 4}
     with mock.patch.object(local, "with_device_optimizer", lambda _spec, plans, _device: plans):
         expected = train(plan(base, tmp_path, **options), tmp_path / "host")
-    with expect_warnings(0), closing(loop.LocalRun(plan(base, tmp_path, **options), tmp_path)) as run:
+    with expect_warnings(0), closing(loop.LocalRun(plan(base, tmp_path, **options), tmp_path / "run")) as run:
         steps = run.train()
         next(steps)
         with trace_kernels() as launches, mock.patch.object(run, "_save"):
             next(steps)
         list(steps)
-        assert run.write_result(tmp_path / "gpu").checkpoint == expected.checkpoint
+        assert run.write_result().checkpoint == expected.checkpoint
     copies = [launch.outputs[0] for launch in launches if launch.name in ("to_device", "to_host")]
     # Neither a gradient nor its codes have left the GPU. A batch's losses and the norm's bins have.
     assert sum(copy.nbytes for copy in copies if copy.dtype in (torch.float32, torch.uint8)) < 2000
@@ -248,7 +252,7 @@ def test_all_weights_stay_within_the_planned_memory(
         mock.patch("sentinel_market.estimates.placement.free_memory", lambda: MACHINES["24gb"].host_bytes),
         mock.patch.object(Checkpoint, "initial", make_state),
         expect_warnings(0),
-        closing(loop.LocalRun(planned, tmp_path)) as run,
+        closing(loop.LocalRun(planned, tmp_path / "run")) as run,
     ):
         run._train_step()
     peak = torch.cuda.max_memory_allocated() + CONTEXT_BYTES

@@ -12,7 +12,6 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from lab.bench.agent_gradient import compare_episodes
 from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.config.spec import ModelSection, StartSection
 from sentinel_market.engine.layers.decoder import Decoder
@@ -34,6 +33,7 @@ from testbed.agents import CALLS, STOP, Guess, guess_corpus, guess_settings, loa
 from testbed.machines import MACHINES
 from testbed.models import ALL_CONFIGS, load_test_model, make_job_spec, with_corpus, write_model
 from testbed.simulated_cuda import on_gpu
+from tests.support.agent_gradient import compare_episodes
 from tests.support.variants import soak_except
 from tests.unit.engine.layers.test_decoder import NO_STOP, configure
 from tests.unit.engine.layers.test_sampling import load_model, predict

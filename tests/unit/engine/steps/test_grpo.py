@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
-from lab.bench.grpo_loss import compare_with_trl
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection
@@ -43,6 +42,7 @@ from testbed.machines import MACHINES
 from testbed.models import chats, make_job_spec, with_corpus
 from testbed.pipeline import train_step
 from testbed.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
+from tests.support.grpo_loss import compare_with_trl
 
 CORPUS = digits_corpus()
 NEVER_REWARDED = replace(DIGITS_SAMPLING, rewards=(Reward(kind="contains", text="no digit"),))
@@ -105,7 +105,7 @@ def test_loss_gradient_and_metrics_equal_those_of_trl(
         sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=tuple(grader.reward for grader in graders)),
         batch_size=32,
         microbatch_size=3,
-        objective_args={"beta": beta},
+        beta=beta,
     )
     comparison = compare_with_trl(
         spec, CORPUS, folders["llama-3.2"], make_responder=partial(EnvironmentResponder, graders=graders)
@@ -314,7 +314,7 @@ def test_equal_rewards_give_no_gradient_and_qualify_nobody(job: Job, lora: Model
 def test_the_kl_penalty_has_a_gradient_without_advantages_unless_the_model_is_its_reference(
     lora: ModelSection, portable: bool
 ) -> None:
-    job = Job(lora, portable=portable, sampling=NEVER_REWARDED, batch_size=4, objective_args={"beta": 0.04})
+    job = Job(lora, portable=portable, sampling=NEVER_REWARDED, batch_size=4, beta=0.04)
     weights = job.weights + 0.02 * torch.randn(job.model.size, generator=torch.Generator().manual_seed(0))
     claims = []
     for reference in (weights, weights / 2):
@@ -333,7 +333,7 @@ def test_the_kl_penalty_has_a_gradient_without_advantages_unless_the_model_is_it
 
 
 def test_the_kl_penalty_costs_time_and_memory(lora: ModelSection) -> None:
-    plain, penalized = (grpo_spec(lora, steps=4, objective_args={"beta": beta}) for beta in (0, 0.04))
+    plain, penalized = (grpo_spec(lora, steps=4, beta=beta) for beta in (0, 0.04))
     assert worker_seconds(penalized, MACHINES["24gb"]) > worker_seconds(plain, MACHINES["24gb"])
     assert verifier_seconds(penalized, MACHINES["24gb"]) > verifier_seconds(plain, MACHINES["24gb"])
     assert memory.stage_bytes(penalized) > memory.stage_bytes(plain)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from lab.bench.grpo_loss import compare_with_trl
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.objectives.grpo import compute_advantages
 from sentinel_market.verification.audit import audit_claim
@@ -16,6 +15,7 @@ from sentinel_market.verification.evidence import decode_evidence, encode_eviden
 from sentinel_market.verification.qualifying import can_qualify, compute_qualifying_claim
 from sentinel_market.verification.rules import find_broken_rule
 from testbed.prompts import DIGITS_SAMPLING
+from tests.support.grpo_loss import compare_with_trl
 from tests.unit.engine.steps.test_grpo import CORPUS, Job, grpo_spec
 
 ALWAYS_TRUNCATED = replace(DIGITS_SAMPLING, stop_tokens=(255,))
@@ -30,7 +30,7 @@ def test_the_loss_and_its_gradient_equal_those_of_trl(
 ) -> None:
     options = {"loss_type": loss_type, "scale_rewards": scale, "mask_truncated_completions": masks}
     sampling = replace(DIGITS_SAMPLING, stop_tokens=tuple(range(30)))
-    spec = grpo_spec(lora, sampling=sampling, batch_size=32, microbatch_size=3, objective_args={"beta": 5}, **options)
+    spec = grpo_spec(lora, sampling=sampling, batch_size=32, microbatch_size=3, beta=5, **options)
     comparison = compare_with_trl(spec, CORPUS, folders["llama-3.2"])
     assert 0 < comparison.metrics["completions/clipped_ratio"][0] < 1
     assert comparison.loss == pytest.approx(comparison.trl_loss, rel=1e-3)

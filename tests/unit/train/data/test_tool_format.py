@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from lab.bench.tool_formats import MAIN_TEMPLATES
 from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.engine.corpus.vocabulary import make_vocabulary
@@ -23,6 +22,7 @@ from sentinel_market.train.rewards.replies import render_replies
 from sentinel_market.utils.errors import ConfigError
 from testbed.thinking import read_template
 from testbed.tool_templates import TOOL_FORMAT, TOOL_TEMPLATE, tokenizer_for, tool_tokenizer
+from tests.support.tool_formats import MAIN_TEMPLATES
 
 PARAMETERS = {"type": "object", "properties": {"text": {"type": "string"}, "count": {"type": "integer"}}}
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "Count.", "parameters": PARAMETERS}}]

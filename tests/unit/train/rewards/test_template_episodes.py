@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lab.bench.tool_formats import MAIN_TEMPLATES, ORDINARY_REPLIES, compare_with_template
+from tests.support.tool_formats import MAIN_TEMPLATES, ORDINARY_REPLIES, compare_with_template
 
 
 @pytest.mark.slow

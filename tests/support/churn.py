@@ -5,17 +5,13 @@ The real programs train a tiny model with local steps. In every third round, ano
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import cycle, pairwise
-from pprint import pprint
 from typing import Final
-
-import torch
 
 from lab.bench.programs import RunningJob, make_spec, run_job
 from sentinel_market.engine.config.manifest import CheckpointManifest
@@ -153,17 +149,3 @@ def _count(running: RunningJob, victims: dict[LeaseId, str], claimed_after: dict
         newcomer_rounds=[first - claimed_after[worker] for worker, first in first_merged.items() if worker.lease > 1],
         is_exact=CheckpointManifest.from_bytes(manifest or b"").stages == (digest_blob(honest.to_bytes()),),
     )
-
-
-def main() -> None:
-    """Print the outcome."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--replicas", type=int, default=8, help="at least one for each fault")
-    parser.add_argument("--rounds", type=int, default=27)
-    parser.add_argument("--round-seconds", type=int, default=20, help="under 40, which all steps of a slow worker need")
-    torch.set_num_threads(1)
-    pprint(measure(**vars(parser.parse_args())), sort_dicts=False)
-
-
-if __name__ == "__main__":
-    main()

@@ -133,7 +133,7 @@ def _run_trl(model: Any, spec: TrainSpec, make_trainer: Callable[..., Any]) -> t
             per_device_train_batch_size=spec.training.batch_size,
             num_generations=sampling.group_size,
             temperature=sampling.temperature,
-            beta=spec.training.objective_args["beta"],
+            beta=spec.training.beta,
             reward_weights=[reward.weight for reward in sampling.rewards],
             max_completion_length=sampling.max_tokens,
             loss_type=spec.training.loss_type,

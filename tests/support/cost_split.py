@@ -6,8 +6,6 @@ also calculated from the terms and the recorded steps alone.
 
 from __future__ import annotations
 
-import argparse
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +13,6 @@ from typing import Final
 
 import httpx
 
-from lab.harness.tables import print_table
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId, Work
 from sentinel_market.submitter.cost import Cost, read_cost
@@ -23,7 +20,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.quoting.pricing import total_cost
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import make_acceptance, post_job, send_record
-from testbed.localnet import UNIT, LocalNet, run_localnet
+from testbed.localnet import UNIT, LocalNet
 from testbed.small_job import DIGEST, make_spec
 
 _PRICES: Final = {
@@ -158,22 +155,3 @@ def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcom
     terms = replace(history.job.terms, steps=history.job.recorded_steps)
     control = total_cost(terms, terms.opening_price, chain.deployment.coordinator_fee_bps)
     return Outcome(cost=cost, errors=errors, control_error=control - paid, gas_used=job.gas_used)
-
-
-def main() -> None:
-    """Print the table in Markdown. Amounts are in base units."""
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    rows = []
-    with tempfile.TemporaryDirectory() as folder, run_localnet(Path(folder)) as localnet:
-        for name, scenario in SCENARIOS.items():
-            outcome = run_scenario(localnet, scenario, Path(folder) / name)
-            error = max(map(abs, outcome.errors.values()))
-            numbers = (*vars(outcome.cost).values(), error, outcome.control_error, outcome.gas_used)
-            rows.append((name, *(f"{number:,}" for number in numbers)))
-    print_table(
-        ("job", "total", "workers", "verifiers", "gas", "fees", "largest error", "control's error", "gas used"), rows
-    )
-
-
-if __name__ == "__main__":
-    main()

@@ -6,17 +6,13 @@ encodes the replies, masks them and computes the rewards. The control gives our 
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
-import tempfile
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
-from lab.bench.grpo_loss import Comparison, compare_with_trl
 from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.values.completions import Completions, Prompts, join_parts, repeat_each
@@ -24,6 +20,7 @@ from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.responder import EnvironmentResponder
 from testbed.agents import Guess, agent_tokenizer, guess_corpus, guess_settings, load_agent
 from testbed.models import make_job_spec, with_corpus
+from tests.support.grpo_loss import Comparison, compare_with_trl
 
 
 class _SeededGuess(Guess):
@@ -36,7 +33,7 @@ def compare_episodes(folder: Path, beta: float = 0.5) -> Comparison:
     """Compare one step of 32 episodes of up to three turns. The tiny model is written to the folder."""
     corpus = guess_corpus(noise=0)
     settings = guess_settings(temperature=0.9) | {"batch_size": 32, "microbatch_size": 5}
-    spec = with_corpus(make_job_spec(load_agent(folder), objective_args={"beta": beta}, **settings), corpus)
+    spec = with_corpus(make_job_spec(load_agent(folder), beta=beta, **settings), corpus)
     make_responder = partial(EnvironmentResponder, environment=load_environment(Guess))
     return compare_with_trl(
         spec, corpus, folder, make_trainer=_make_trainer, make_responder=make_responder, adapter_scale=0.05
@@ -85,18 +82,3 @@ def _make_trainer(
     trainer._generate_single_turn = generate
     trainer.reward_func_names = ["0"]
     return trainer
-
-
-def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        results = {f"beta {beta}": compare_episodes(Path(folder), beta) for beta in (0.0, 0.04, 0.5)}
-        with mock.patch("sentinel_market.engine.steps.objectives.grpo.GIVEN", -2.0):
-            results["control: beta 0.5, replies get a loss"] = compare_episodes(Path(folder))
-    for name, result in results.items():
-        losses = f"loss {result.loss:.6f}, in TRL {result.trl_loss:.6f}"
-        print(f"{name}: relative distance of the gradients {result.gradient_distance:.2g}; {losses}")
-
-
-if __name__ == "__main__":
-    main()

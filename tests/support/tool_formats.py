@@ -6,17 +6,13 @@ Each template gets a small tokenizer with its markers. The control tokenizes the
 
 from __future__ import annotations
 
-import argparse
 import re
 from functools import partial
-from importlib.metadata import distribution
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
 
-from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.reward_rows import RewardRow
@@ -32,7 +28,6 @@ from sentinel_market.train.data.tokenization.template_header import FIXED_DATE
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.responder import EnvironmentResponder
-from sentinel_market.utils.errors import ConfigError, RewardError
 from testbed.thinking import read_template
 from testbed.tool_templates import tokenizer_for
 
@@ -115,9 +110,7 @@ class ScriptedAgent:
             environment=environment.spec,
         )
         # With a KL penalty, an episode is trained on even without an advantage.
-        config = TrainingConfig(
-            steps=1, learning_rate=1, objective="grpo", objective_args={"beta": 1}, sampling=sampling
-        )
+        config = TrainingConfig(steps=1, learning_rate=1, objective="grpo", beta=1, sampling=sampling)
         chat = ChatExample((Message("system", "Be brief."), Message("user", "Find")), environment.spec.schemas)
         prompt = encode_open_prompt(self.encoder, chat)
         row = RewardRow(prompt=[{"role": "user", "content": "Find"}], columns={"text": text})
@@ -169,27 +162,3 @@ def compare_with_template(name: str) -> Result:
         added_tokens=counts[-1] - counts[0],
         added_tokens_in_control=control_counts[-1] - control_counts[0],
     )
-
-
-def main() -> None:
-    """Print the table in Markdown."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--all", action="store_true", help="try each original template of TRL that writes tool calls")
-    names = list(MAIN_TEMPLATES)
-    if parser.parse_args().all:
-        paths = sorted(Path(str(distribution("trl").locate_file("trl/chat_templates"))).glob("*.jinja"))
-        names = [path.stem for path in paths if "tool_calls" in path.read_text() and "training" not in path.stem]
-    results, refused = [], []
-    for name in names:
-        try:
-            results.append(compare_with_template(name))
-        except RewardError:
-            raise
-        except ConfigError:
-            refused.append(name)
-    print_table([field.replace("_", " ") for field in Result._fields], results)
-    print(f"{len(results)} of {len(names)} templates are accepted. Refused: {', '.join(refused) or 'none'}")
-
-
-if __name__ == "__main__":
-    main()

@@ -6,24 +6,20 @@ are played out by `lab.bench.swarm_price.simulate`, and a cheat is drawn by the 
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import dataclass, replace
 from itertools import count
 from statistics import fmean
 from typing import Final
 
 from lab.bench.swarm_price import make_mixed_request, simulate
-from lab.harness.tables import print_table
 from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates.machines import VERIFIER_PRESENCE
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
-from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import plan_terms, total_verifier_pay, worker_price
+from sentinel_market.submitter.quoting.pricing import plan_terms, total_verifier_pay
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.verification.draw import list_draws
-from testbed.estimates import estimate_job, estimate_rent
 
 _SLOTS: Final = 64
 _NUM_NATIVE: Final = 20
@@ -86,34 +82,3 @@ def _count_skipped_steps(spec: JobSpec, num_staffed: int, seed: int) -> int:
         return work[0] in list_draws(spec, record, str(number), roster=roster, verifier="", link=str(seed))
 
     return (next(filter(is_drawn, count(1))) + spec.verification.lag) * steps[0]
-
-
-def main() -> None:
-    """Print the tables in Markdown."""
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    checks, prices = [], []
-    for billions in (10, 100):
-        crowd = make_open_request(billions * 1e9)
-        rent = estimate_rent(crowd).price / billions
-        for num_online in (_SLOTS, 1, 0):
-            request = make_open_request(billions * 1e9, num_online=num_online)
-            plan = plan_job(request)
-            price = estimate_job(request, plan).price / billions
-            pay = plan_terms(plan, request.options, request.market).highest_price
-            num_willing = sum(worker_price(plan.spec, [card]) <= pay for card in crowd.market.list_online("worker"))
-            prices.append([f"{billions}B", num_online, num_willing, f"${price:.0f}", f"{price / rent:.1f}"])
-            if num_online < _SLOTS:
-                continue
-            for num_staffed, quoted in ((plan.spec.min_replicas, plan.longest_seconds), (_SLOTS, plan.seconds)):
-                found = measure(request, plan, num_staffed)
-                hours = f"{quoted / 3600:,.0f}, {found.seconds / 3600:,.0f}"
-                ratios = (f"{ratio:.2f}" for ratio in (found.slash, found.verifier_pay, found.deadline))
-                checks.append([f"{billions}B", num_staffed, hours, *ratios])
-    titles = ("hours: quoted, simulated", "slash / cheat's pay", "verifier's pay / cost", "deadline / duration")
-    print_table(("tokens", "workers", *titles), checks)
-    columns = ("cards that accept the pay", "price of 1B tokens", "over one rented card")
-    print_table(("tokens", "online at the quote", *columns), prices)
-
-
-if __name__ == "__main__":
-    main()
