@@ -2,7 +2,7 @@
 
 Start at `prepare.prepare`, which runs these steps in order:
 
-1. `loading/`       path or data set  ->  rows
+1. `loading/`       path or dataset  ->  rows
 2. `parsing/`       row               ->  example: a chat, a text or token ids
 3. `tokenization/`  example           ->  documents: token ids with a loss mask
 4. `truncation`     documents         ->  examples that fit the sequence length

@@ -35,7 +35,11 @@ from sentinel_market.train.data.reading import Source, Truncate, get_block_token
 from sentinel_market.train.data.report import DataReport, Span
 from sentinel_market.train.data.settings import DataSettings, MixSettings, RowSettings, SequenceSettings, SplitSettings
 from sentinel_market.train.data.splitting import (
+    HeldOut,
+    collect_prompts,
     count_tokens,
+    find_shared_prompts,
+    separate_by_prompt,
 )
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
@@ -54,7 +58,8 @@ log = logging.getLogger(__name__)
 
 TEXT_PROMPT_LEN: Final = 16
 """A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt."""
-_MAX_SAMPLES: Final = 1000
+_MAX_TEXT_SAMPLES: Final = 1000
+"""No metric scores plain text, so these samples are only a choice for the few that are shown."""
 _MAX_PRETRAINING_SEQ_LEN: Final = 8192
 """The longest default. A configuration with a longer context describes a model that was extended after pretraining."""
 
@@ -80,7 +85,7 @@ class PreparedData:
     Attributes:
         corpus: The packed training and validation sequences.
         report: The statistics and warnings for the user.
-        samples: At most 1,000 samples of the validation set, in random order.
+        samples: All examples of the validation set and some of its texts, in random order.
         chat: Whether the prompts are in the format of the chat template.
         saved_template: The result's chat template, which has the system message and the arguments of most chats.
         tool_format: How the template writes calls, if the model will answer prompts with tools.
@@ -102,18 +107,22 @@ class _Split:
         train: The training groups of each source, which are read on demand.
         validation: The validation groups of all sources.
         validation_by_source: The same groups for each source. It is empty unless several sources contribute.
+        shared_prompts: The hashes of the prompts that may be on both sides.
+        earlier_prompts: The hashes of the validation prompts on which an earlier stage has trained.
     """
 
     train: list[Stream]
     validation: list[DocumentGroup]
     validation_by_source: list[list[DocumentGroup]]
+    shared_prompts: set[bytes]
+    earlier_prompts: set[bytes]
 
 
 def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettings) -> PreparedData:
     """Load, tokenize, split and pack a dataset, as docs/data.md describes. The result is deterministic.
 
     Args:
-        data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, rows in memory, or a list of
+        data: A file, a folder, a pattern such as `part-*.jsonl`, a dataset of the hub, rows in memory, or a list of
             such sources.
 
     Raises:
@@ -161,14 +170,15 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     )
     block_tokens = get_block_tokens(column_map)
     first_block = take_block(mixture, block_tokens)
-    packer = _CorpusPacker(pack, report)
+    packer = _CorpusPacker(pack, split, report)
     shards, train = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
     for source in sources:
         source.reader.close()  # A reader that has not ended now reports what it has read.
     _require_mapped_columns(data, column_map, report)
-    corpus = packer.finish(train, shards, split, task=settings.rows.task)
+    corpus = packer.finish(train, shards, task=settings.rows.task)
 
     _report_sizes(report, split, settings.mix, corpus=corpus)
+    _report_overlap(report, split, packer.trained_prompts)
     _report_example(report, first_block[0], encoder)
     sample_groups = _untruncated(shuffled(split.validation, settings.seed), first_rows)
     answered_groups = first_block + split.validation if column_map.prompts else split.validation
@@ -227,10 +237,14 @@ def _split_sources(
     """Take the validation set from the sources, and return it with the streams of their remaining groups."""
     earlier = TrainedRows(settings.earlier_data)
     report.knows_earlier_rows = not earlier.missing
+    shared_prompts: set[bytes] = set()
+    for source in sources:
+        shared_prompts |= find_shared_prompts([row.group for row in source.rows])
+
     validation_streams = []
     source_indices: dict[tuple[bytes, ...], int] = {}
     for index, source in enumerate(sources):
-        part = source.split(truncate, seq_len, seed, earlier)
+        part = source.split(truncate, seq_len, earlier, seed=seed, shared_prompts=shared_prompts)
         for group in part:
             source_indices[group.fingerprints] = index
         if part:
@@ -240,17 +254,29 @@ def _split_sources(
         report.validation_from = ", ".join(stream.name for stream in validation_streams)
     validation = list(interleave(validation_streams, keep_shares=keep_shares))
 
-    by_source: list[list[DocumentGroup]] = []
-    if len(validation_streams) > 1:
-        by_source = [[] for _ in sources]
-        for group in validation:
-            by_source[source_indices[group.fingerprints]].append(group)
+    by_source: list[list[DocumentGroup]] = [[] for _ in sources]
+    for group in validation:
+        by_source[source_indices[group.fingerprints]].append(group)
+
+    # Only the prompts that we have split off are held out. For a validation set that somebody else has chosen, that
+    # could drop most of the training rows, so the report warns instead.
+    held_out_prompts: set[bytes] = set()
+    for source, groups in zip(sources, by_source, strict=True):
+        if not source.validation_rows:
+            held_out_prompts |= collect_prompts(groups)
+    held_out = HeldOut(validation, held_out_prompts - shared_prompts)
 
     train_streams = []
     for source in sources:
-        read_epoch = partial(source.read_epoch, truncate, seq_len, validation, earlier)
+        read_epoch = partial(source.read_epoch, truncate, seq_len, held_out, earlier)
         train_streams.append(Stream(source.name, read_epoch, source.share))
-    return _Split(train_streams, validation, by_source)
+    return _Split(
+        train=train_streams,
+        validation=validation,
+        validation_by_source=by_source if len(validation_streams) > 1 else [],
+        shared_prompts=shared_prompts,
+        earlier_prompts=earlier.find_prompts(validation),
+    )
 
 
 def _choose_packing(
@@ -272,10 +298,17 @@ def _choose_packing(
 
 
 class _CorpusPacker:
-    """Packs a corpus block by block. It counts the training tokens, and saves the trained rows for later stages."""
+    """Packs a corpus block by block. It counts the training tokens, and saves the trained rows for later stages.
 
-    def __init__(self, pack: _Pack, report: DataReport) -> None:
+    Attributes:
+        trained_prompts: The hashes of the validation prompts that are in a packed block, or in an earlier stage.
+    """
+
+    def __init__(self, pack: _Pack, split: _Split, report: DataReport) -> None:
+        self.trained_prompts = set(split.earlier_prompts)
+        self._validation_prompts = collect_prompts(split.validation)
         self._pack = pack
+        self._split = split
         self._report = report
         self._trained_blocks: list[bytes] = []
 
@@ -302,8 +335,9 @@ class _CorpusPacker:
 
         return write_shards(pack_blocks(), seq_len, seed=seed)
 
-    def finish(self, train: Sequences, shards: tuple[str, ...], split: _Split, *, task: PromptTask | None) -> Corpus:
+    def finish(self, train: Sequences, shards: tuple[str, ...], *, task: PromptTask | None) -> Corpus:
         """Pack the validation set, and return the corpus."""
+        split = self._split
         vocabulary = task.vocabulary if task else NO_VOCABULARY
         corpus = Corpus(train, self._pack(split.validation), vocabulary, shards=shards)
         if 1 < len(split.validation_by_source) <= MAX_SOURCE_CURVES and not task:
@@ -320,6 +354,7 @@ class _CorpusPacker:
             log.info("Tokenizing the data: %s tokens so far.", f"{report.tokens:,}")
         sequences = self._pack(groups)
         self._trained_blocks.append(encode_trained(groups))
+        self.trained_prompts |= collect_prompts(groups) & self._validation_prompts
         report.tokens += count_tokens(groups)
         report.trained_tokens += int(torch.count_nonzero(sequences.targets != IGNORED))
         return sequences
@@ -347,6 +382,15 @@ def _report_sizes(report: DataReport, split: _Split, mix: MixSettings, *, corpus
     report.sequences = corpus.num_rows
     report.validation_tokens = count_tokens(split.validation)
     report.validation_sequences = len(corpus.validation)
+
+
+def _report_overlap(report: DataReport, split: _Split, trained_prompts: set[bytes]) -> None:
+    """Report the validation rows whose prompts are trained on."""
+    leaked, _ = separate_by_prompt(split.validation, trained_prompts - split.shared_prompts)
+    report.leaked_rows = [group.location for group in leaked]
+    sharing, _ = separate_by_prompt(split.validation, trained_prompts & split.shared_prompts)
+    if sharing:
+        report.notes["the validation set has a shared prompt, which many training rows have too"] = len(sharing)
 
 
 def _list_chats(groups: list[DocumentGroup]) -> list[Document]:
@@ -410,12 +454,18 @@ def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[Do
 
 
 def make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
-    """Return the prompts and the reference answers of the first 1,000 documents."""
+    """Return the prompts and the reference answers of all examples, and of the first 1,000 plain texts."""
     if pairs:
         documents = [group.documents[0] for group in groups]  # These are the chosen sides.
     else:
         documents = [document for group in groups for document in group.documents]
-    samples = [_make_sample(document, encoder) for document in documents[:_MAX_SAMPLES]]
+    samples = []
+    num_texts = 0
+    for document in documents:
+        is_text = not (document.has_prompt or document.is_chat)
+        num_texts += is_text
+        if not is_text or num_texts <= _MAX_TEXT_SAMPLES:
+            samples.append(_make_sample(document, encoder))
     columns = {name for sample in samples for name in sample.row.columns}
     return [replace(sample, row=sample.row.with_columns(columns)) for sample in samples]
 

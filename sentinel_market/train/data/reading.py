@@ -31,10 +31,13 @@ from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.settings import MixSettings
 from sentinel_market.train.data.splitting import (
     DEFAULT_VALIDATION_PPM,
+    HeldOut,
+    collect_prompts,
     count_tokens,
     is_far_from,
     parse_share,
     remove_overlap,
+    separate_by_prompt,
     split_off_validation,
 )
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
@@ -121,7 +124,9 @@ class Source:
         self._report = report
         self._train: list[DocumentGroup] = []
 
-    def split(self, truncate: Truncate, seq_len: int, seed: int, earlier: TrainedRows) -> list[DocumentGroup]:
+    def split(
+        self, truncate: Truncate, seq_len: int, earlier: TrainedRows, *, seed: int, shared_prompts: set[bytes]
+    ) -> list[DocumentGroup]:
         """Return the validation groups, and keep the rest of the first block for `read_epoch`."""
         groups = self._train = truncate(self.name, self.rows, seq_len, report=self._report)
         if self.validation_rows:
@@ -143,8 +148,15 @@ class Source:
 
         # The source has no validation set of its own, so one is split off its untrained groups.
         wanted = max(1, count_tokens(groups) * self._ppm // PPM)
-        self._train, validation = split_off_validation(untrained, wanted, seed, trained=trained)
-        if trained:  # The report explains why the validation set may be small or empty.
+        trained_prompts = collect_prompts(trained) | earlier.find_prompts(untrained)
+        new_answers, candidates = separate_by_prompt(untrained, trained_prompts - shared_prompts)
+        if new_answers:
+            note = "an earlier stage has trained on the prompt, so it cannot serve for validation"
+            self._report.notes[note] += len(new_answers)
+        self._train, validation = split_off_validation(
+            candidates, wanted, seed, trained=trained + new_answers, shared_prompts=shared_prompts
+        )
+        if trained or new_answers:  # The report explains why the validation set may be small or empty.
             return validation
         self._report.misses_share |= is_far_from(count_tokens(validation), wanted)
         if not validation:
@@ -154,10 +166,10 @@ class Source:
         return validation
 
     def read_epoch(
-        self, truncate: Truncate, seq_len: int, validation: list[DocumentGroup], earlier: TrainedRows
+        self, truncate: Truncate, seq_len: int, held_out: HeldOut, earlier: TrainedRows
     ) -> Iterator[DocumentGroup]:
         """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
-        read_blocks = partial(self._read_blocks, truncate, seq_len, validation)
+        read_blocks = partial(self._read_blocks, truncate, seq_len, held_out)
         has_trained, is_first_epoch = False, not self._is_read
         for trained, untrained in map(earlier.separate, read_blocks()):
             has_trained |= bool(trained)
@@ -171,9 +183,7 @@ class Source:
                     self._report.repeated_tokens += group.num_tokens
                     yield group
 
-    def _read_blocks(
-        self, truncate: Truncate, seq_len: int, validation: list[DocumentGroup]
-    ) -> Iterator[list[DocumentGroup]]:
+    def _read_blocks(self, truncate: Truncate, seq_len: int, held_out: HeldOut) -> Iterator[list[DocumentGroup]]:
         """Yield the training groups of each block, except those that are in the validation set of any source."""
         report = DataReport() if self._is_read else self._report  # Only the first pass reports what it drops.
         rows: Iterator[EncodedRow] = self.reader
@@ -183,13 +193,13 @@ class Source:
         self._is_read = True
         # A lone source that has split its own validation set off has no overlap with it.
         may_overlap = self.share < 1 or self.validation_rows
-        yield _drop_overlap(self._train, validation, report) if may_overlap else self._train
+        yield _drop_overlap(self._train, held_out, report) if may_overlap else self._train
         while block := take_block(rows, self._block_tokens):
             self._has_later_blocks = True
             if self._has_splits:
                 block = _drop_other_splits(block, report)
             with suppress(ConfigError):  # No row of this block is left, which the report shows.
-                yield _drop_overlap(truncate(self.name, block, seq_len, report=report), validation, report)
+                yield _drop_overlap(truncate(self.name, block, seq_len, report=report), held_out, report)
 
 
 def read_sources(
@@ -282,7 +292,10 @@ def _read_validation(
 
     def read(name: str, files: list[DataFile]) -> list[EncodedRow]:
         with closing(encode_files(name, files, column_map=column_map, encoder=encoder, report=report)) as rows:
-            return take_block(rows, MAX_VALIDATION_TOKENS)
+            block = take_block(rows, MAX_VALIDATION_TOKENS)
+            if next(rows, None) is not None:
+                report.validation_is_cut = True
+            return block
 
     # The first of these that has rows is taken: the user's choice, the validation files, the test files.
     validation_rows: list[EncodedRow] = []
@@ -345,10 +358,11 @@ def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[Encod
     return [replace(row, group=row.group.with_identity(index.to_bytes(8))) for index, row in enumerate(rows)]
 
 
-def _drop_overlap(
-    groups: list[DocumentGroup], validation: list[DocumentGroup], report: DataReport
-) -> list[DocumentGroup]:
-    kept, overlap = remove_overlap(groups, validation)
+def _drop_overlap(groups: list[DocumentGroup], held_out: HeldOut, report: DataReport) -> list[DocumentGroup]:
+    kept, overlap = remove_overlap(groups, held_out.groups)
     for group in overlap:
         report.drop("also in the validation set", group.location)
+    other_answers, kept = separate_by_prompt(kept, held_out.prompts)
+    for group in other_answers:
+        report.drop("its prompt is in the validation set", group.location)
     return kept

@@ -57,7 +57,9 @@ class DataReport:
         pairs: Whether each sequence is a preference pair.
         prompts: Whether each sequence is a prompt whose completions are sampled.
         validation_from: Where the validation data is from, or "" if it was split off.
+        validation_is_cut: Whether only the beginning of that data was read.
         misses_share: Whether the part that was split off is far larger or smaller than was asked for.
+        leaked_rows: The locations of the validation rows whose prompt is also trained on.
         dropped: For each reason, the locations of the rows that were dropped for it.
         notes: For each note to the user, the number of rows that it concerns. A note continues "In 3 rows, ...".
         left_out: A sentence for each file that is not used.
@@ -84,7 +86,9 @@ class DataReport:
     sequences: int = 0
     seq_len: int = 0
     validation_from: str = ""
+    validation_is_cut: bool = False
     misses_share: bool = False
+    leaked_rows: list[str] = field(default_factory=list)
     dropped: dict[str, list[str]] = field(default_factory=dict)
     notes: Counter[str] = field(default_factory=Counter)
     left_out: list[str] = field(default_factory=list)
@@ -167,23 +171,40 @@ class DataReport:
             size = format_count(self.validation_sequences, "more pair" if self.pairs else "more prompt")
         return f"The validation set has {size}{origin}."
 
-    def warnings(self) -> list[str]:
-        """Return warnings if text is repeated, or if the size of the validation split is likely a mistake."""
-        warnings = [
-            f"{name} is smaller than its share, so it is read {epochs:,.2f} times." for name, epochs in self.epochs
-        ]
+    def warnings(self, *, is_public: bool = False) -> list[str]:
+        """Return warnings if text is repeated, or if the validation set overlaps or has an unlikely size.
+
+        Args:
+            is_public: Whether the warnings are for the model card, and so must name no file and quote no row.
+        """
+        warnings = []
+        for name, epochs in self.epochs:
+            source = "A source" if is_public else name
+            warnings.append(f"{source} is smaller than its share, so it is read {epochs:,.2f} times.")
         if self.repeated_tokens:
             warnings.append(
                 f"This stage repeats data: {100 * self.repeated_tokens / self.tokens:.3g} % of its tokens were in an "
                 "earlier stage's training set, because a source has no more new text."
             )
+        if self.validation_is_cut:
+            warnings.append(
+                "The validation set is only the beginning of its source, which is too large. "
+                "Shuffle it if it is sorted, or score all of it with `sentinel evaluate`."
+            )
         if not self.knows_earlier_rows:
             warnings.append("This stage may repeat data, because an earlier stage's rows are unknown on this machine.")
+        if self.leaked_rows:
+            warnings.append(
+                f"The prompt of {format_count(len(self.leaked_rows), 'validation row')} is also trained on, starting "
+                f"with {escape_controls(self.leaked_rows[0])}, so validation may look better than new prompts would. "
+                "Remove such rows, or pass a fraction to --validation."
+            )
         percent = 100 * self.validation_tokens / (self.tokens + self.validation_tokens)
         problem = f"{percent:.3g} % of the tokens are in the validation set"
         if self.misses_share:
             warnings.append(
-                f"{problem}, because rows and their duplicates are never split. Pass a file or 0 to --validation."
+                f"{problem}, because duplicates and rows with the same prompt stay together. "
+                "Pass a file or 0 to --validation."
             )
         elif self.validation_from and self.validation_tokens > self.tokens and not self.fills_budget:
             warnings.append(f"{problem}, which is more than is trained on. Check that the splits are not swapped.")

@@ -4,13 +4,17 @@
 Both work on *groups*: the tokenized examples of one row, or a part of a long text. A chat's group has one
 *fingerprint* for each answer, which is a hash of the conversation up to that answer. Any other group has a single
 fingerprint. So the last fingerprint identifies a group, and the earlier ones show which shorter chats it continues.
+
+Groups with the same prompt stay on one side too, unless it is a *shared prompt*; see `find_shared_prompts`.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
@@ -28,6 +32,18 @@ _MIN_END_TOKENS: Final = 4
 _NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 _MAX_BRANCHES: Final = 4
 """A prefix with more continuations than this is generic, like a greeting, and does not identify a conversation."""
+_NEARLY_ALL: Final = 0.9
+"""A prompt that this fraction of the rows has, such as "Write a poem.", describes the task and not an example."""
+_GREETING_SHARE: Final = 0.05
+"""A prompt is a greeting if it has more different continuations than this fraction of the rows."""
+
+
+@dataclass(frozen=True)
+class HeldOut:
+    """What no source may train on: the validation groups, and any other answer to the prompts with these hashes."""
+
+    groups: list[DocumentGroup]
+    prompts: set[bytes]
 
 
 def parse_share(validation: object) -> int | None:
@@ -48,16 +64,22 @@ def parse_share(validation: object) -> int | None:
 
 
 def split_off_validation(
-    groups: Sequence[DocumentGroup], wanted: int, seed: int, *, trained: Sequence[DocumentGroup] = ()
+    groups: Sequence[DocumentGroup],
+    wanted: int,
+    seed: int,
+    *,
+    trained: Sequence[DocumentGroup],
+    shared_prompts: AbstractSet[bytes],
 ) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
     """Return the training part and the validation set, which has about `wanted` tokens.
 
-    Copies form a cluster, which stays together. So do rows that continue each other, such as the turns of a chat.
+    Copies form a cluster, which stays together. So do rows that have the same prompt, or that continue each other.
     Of a text that is longer than the whole validation set, only the end is used for validation.
     The validation set is empty if all groups form one cluster.
 
     Args:
         trained: Further groups, which must go into the training part.
+        shared_prompts: The hashes of the prompts that may be on both sides.
     """
     total = count_tokens(groups)
     train, validation, rows = list(trained), [], []
@@ -70,7 +92,7 @@ def split_off_validation(
         else:
             rows.append(group)
 
-    clusters = _find_clusters(rows, seed)
+    clusters = _join_by_prompt(_find_clusters(rows, seed), shared_prompts)
     sizes = {key: count_tokens(clusters[key]) for key in sorted(clusters)}
     chosen = []
     missing = wanted - count_tokens(validation)
@@ -98,7 +120,7 @@ def is_far_from(size: int, wanted: int) -> bool:
 
 
 def _find_clusters(groups: Sequence[DocumentGroup], seed: int) -> dict[bytes, list[DocumentGroup]]:
-    """Return the groups that have to stay together, by random keys."""
+    """Return the clusters of copies and of chats that continue each other, by random keys."""
     complete = {group.fingerprints[-1] for group in groups} - find_common_prefixes(groups)
     clusters: dict[bytes, list[DocumentGroup]] = {}
     for group in groups:
@@ -106,6 +128,72 @@ def _find_clusters(groups: Sequence[DocumentGroup], seed: int) -> dict[bytes, li
         shortest = next((start for start in group.fingerprints if start in complete), group.fingerprints[-1])
         clusters.setdefault(blake3(f"{seed}:".encode() + shortest).digest(), []).append(group)
     return clusters
+
+
+def _join_by_prompt(
+    clusters: dict[bytes, list[DocumentGroup]], shared_prompts: AbstractSet[bytes]
+) -> dict[bytes, list[DocumentGroup]]:
+    """Join the clusters that have a prompt in common. The joined cluster has the key of the first of them."""
+    keys_by_prompt: dict[bytes, list[bytes]] = {}
+    for key, cluster in clusters.items():
+        for prompt in collect_prompts(cluster) - shared_prompts:
+            keys_by_prompt.setdefault(prompt, []).append(key)
+
+    # A chat has several prompts, so clusters can be linked through others. This search follows each prompt once.
+    remaining = dict(clusters)
+    joined = {}
+    for first_key in clusters:
+        members = []
+        pending = [first_key]
+        while pending:
+            for group in remaining.pop(pending.pop(), []):
+                members.append(group)
+                for prompt in group.prompt_hashes:
+                    pending += keys_by_prompt.pop(prompt, [])
+        if members:
+            joined[first_key] = members
+    return joined
+
+
+def collect_prompts(groups: Iterable[DocumentGroup]) -> set[bytes]:
+    """Return the hashes of all prompts of these groups."""
+    prompts: set[bytes] = set()
+    for group in groups:
+        prompts.update(group.prompt_hashes)
+    return prompts
+
+
+def separate_by_prompt(
+    groups: Iterable[DocumentGroup], prompts: AbstractSet[bytes]
+) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
+    """Return the groups that have one of these prompts, and the other groups."""
+    matching = []
+    others = []
+    for group in groups:
+        if prompts.isdisjoint(group.prompt_hashes):
+            others.append(group)
+        else:
+            matching.append(group)
+    return matching, others
+
+
+def find_shared_prompts(groups: Sequence[DocumentGroup]) -> set[bytes]:
+    """Return the hashes of the prompts that identify no example: one that nearly all rows have, and greetings."""
+    counts: Counter[bytes] = Counter()
+    continuations: dict[bytes, set[bytes]] = {}
+    for group in groups:
+        counts.update(group.prompt_hashes)
+        for prompt, next_prompt in pairwise(group.prompt_hashes):
+            continuations.setdefault(prompt, set()).add(next_prompt)
+
+    nearly_all = max(2, _NEARLY_ALL * len(groups))
+    max_continuations = max(_MAX_BRANCHES, _GREETING_SHARE * len(groups))
+    shared = set()
+    for prompt, count in counts.items():
+        is_greeting = len(continuations.get(prompt, ())) > max_continuations
+        if count >= nearly_all or is_greeting:
+            shared.add(prompt)
+    return shared
 
 
 def find_common_prefixes(groups: Sequence[DocumentGroup]) -> set[bytes]:

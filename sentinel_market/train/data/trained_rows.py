@@ -1,7 +1,7 @@
 """Remembers the rows in each corpus's training set. A later stage reads these rows last, and never validates on them.
 
 `data.prepare` saves one file for each corpus in the cache, named by the corpus's digest. The file is int64 of shape
-[n, 2]. Each entry has the key of a group's fingerprint or row digest, and the group's `num_omitted`. Training reads a
+[n, 2]. An entry has the key of a group's fingerprint, prompt or row digest, and its `num_omitted`. Training reads a
 text from its beginning, so the smallest such number tells how many of the text's last tokens are still untrained.
 The file is compressed with zlib, whose checksum reveals damage.
 """
@@ -13,12 +13,16 @@ import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
-from sentinel_market.train.data.splitting import find_common_prefixes
+from sentinel_market.train.data.splitting import collect_prompts, find_common_prefixes
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.utils.files import cache_folder, write_atomically
+
+_ENTRY_BYTES: Final = 16
+_MAX_IMPORTED_BYTES: Final = 1 << 31
 
 
 def encode_trained(groups: Iterable[DocumentGroup]) -> bytes:
@@ -31,6 +35,26 @@ def save_trained(corpus_digest: str, blocks: Iterable[bytes]) -> None:
     """Write a corpus's file, given the result of `encode_trained` for each block of its training set."""
     with suppress(FileNotFoundError):  # Another run on the same data has just written the file.
         write_atomically(_path(corpus_digest), zlib.compress(b"".join(blocks)))
+
+
+def export_trained(corpus_digests: Iterable[str], folder: Path) -> None:
+    """Copy the files of these corpora into a folder, as far as the cache has them."""
+    for digest in corpus_digests:
+        if _path(digest).is_file():
+            write_atomically(folder / digest, _path(digest).read_bytes())
+
+
+def import_trained(corpus_digests: Iterable[str], folder: Path) -> None:
+    """Fill in the files that the cache lacks from an untrusted folder of `export_trained`. Damaged ones are ignored."""
+    for digest in corpus_digests:
+        copy = folder / digest
+        if _path(digest).exists() or not copy.is_file() or copy.stat().st_size > _MAX_IMPORTED_BYTES:
+            continue
+        decompressor = zlib.decompressobj()
+        with suppress(zlib.error):
+            entries = decompressor.decompress(copy.read_bytes(), _MAX_IMPORTED_BYTES)
+            if decompressor.eof and len(entries) % _ENTRY_BYTES == 0:
+                save_trained(digest, [entries])
 
 
 class TrainedRows:
@@ -61,7 +85,7 @@ class TrainedRows:
         if len(self._entries.T) == 1:
             return [], groups
         keys = [key for group in groups for key in _list_keys(group)]
-        untrained_tokens = dict(self._entries.T[self._entries[0].searchsorted(keys)].tolist())
+        untrained_tokens = self._look_up(keys)
 
         common = find_common_prefixes(groups)
         trained, untrained = [], []
@@ -78,9 +102,20 @@ class TrainedRows:
                 trained.append(group)
         return trained, untrained
 
+    def find_prompts(self, groups: Iterable[DocumentGroup]) -> set[bytes]:
+        """Return the hashes of those prompts of the groups that were trained on, with any answer."""
+        prompts = collect_prompts(groups)
+        entries = self._look_up([_key(prompt) for prompt in prompts])
+        return {prompt for prompt in prompts if _key(prompt) in entries}
+
+    def _look_up(self, keys: list[int]) -> dict[int, int]:
+        """Return the smallest `num_omitted` for each of these keys that is trained. It may have other keys too."""
+        positions = self._entries[0].searchsorted(keys)
+        return dict(self._entries.T[positions].tolist())
+
 
 def _list_keys(group: DocumentGroup) -> Iterable[int]:
-    return map(_key, (*group.fingerprints, group.row_digest))
+    return map(_key, (*group.fingerprints, *group.prompt_hashes, group.row_digest))
 
 
 def _key(fingerprint: bytes) -> int:

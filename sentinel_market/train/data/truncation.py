@@ -18,7 +18,7 @@ from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.rows import EncodedRow
 from sentinel_market.utils.errors import ConfigError
 
-# The usual sequence length for plain text. A small data set gets shorter sequences, down to `_MIN_TEXT_SEQ_LEN`, so
+# The usual sequence length for plain text. A small dataset gets shorter sequences, down to `_MIN_TEXT_SEQ_LEN`, so
 # that it still fills `_MIN_TEXT_SEQUENCES` of them.
 _TEXT_SEQ_LEN: Final = 256
 _MIN_TEXT_SEQ_LEN: Final = 32
@@ -65,7 +65,7 @@ def _length_for_rows(lengths: list[int]) -> int:
 
 
 def _length_for_texts(lengths: list[int]) -> int:
-    """Return the sequence length for plain texts. It is short for a small data set, so an epoch has several steps."""
+    """Return the sequence length for plain texts. It is short for a small dataset, so an epoch has several steps."""
     length_for_enough_sequences = max(sum(lengths) // _MIN_TEXT_SEQUENCES, _MIN_TEXT_SEQ_LEN)
     return min(_TEXT_SEQ_LEN, max(lengths), length_for_enough_sequences)
 

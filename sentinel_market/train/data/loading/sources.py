@@ -1,6 +1,6 @@
 """Dataset discovery: find the files, and assign each to the train, validation or test split.
 
-`data.prepare` calls `open_sources`. A *source* is a file, a folder, a glob pattern, a data set of the Hugging Face hub,
+`data.prepare` calls `open_sources`. A *source* is a file, a folder, a glob pattern, a dataset of the Hugging Face hub,
 or rows in memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or
 CSV. Any other file is one plain text.
 """
@@ -44,7 +44,7 @@ Data: TypeAlias = (
     "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict | datasets.IterableDataset"
     " | datasets.IterableDatasetDict | ArrowTable | DataSource"
 )
-"""A file, a folder, a pattern or a data set of the hub, rows in memory, or a list of such sources."""
+"""A file, a folder, a pattern or a dataset of the hub, rows in memory, or a list of such sources."""
 Split = Literal["train", "validation", "test"]
 
 _SPLIT_WORDS: Final[dict[str, Split]] = {
@@ -59,7 +59,7 @@ _METADATA_STEMS: Final = ("readme", "license", "licence", "dataset_info", "datas
 
 @dataclass(frozen=True)
 class DataFile:
-    """A table, a plain text, or one split of a data set. `rows` is a lazy iterator, and raises any read errors."""
+    """A table, a plain text, or one split of a dataset. `rows` is a lazy iterator, and raises any read errors."""
 
     name: str
     rows: Iterator[Row]
@@ -293,7 +293,7 @@ def _open_file(file: Path) -> DataFile:
 
 
 def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
-    import datasets  # It is slow to import. Since version 4 it cannot run a data set's code.
+    import datasets  # It is slow to import. Since version 4 it cannot run a dataset's code.
 
     name, _, subset = source.partition(":")
     try:
@@ -339,7 +339,7 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
 
 
 def _open_dataset(name: str, dataset: Any, split: Split | None = None) -> DataFile:
-    # The card of a data set on the hub usually states the rows of each split.
+    # The card of a dataset on the hub usually states the rows of each split.
     stated = getattr((dataset.info.splits or {}).get(str(dataset.split)), "num_examples", 0)
     return DataFile(
         name, _dataset_rows(name, dataset), split, num_rows=getattr(dataset, "num_rows", stated or _ENDLESS)

@@ -7,7 +7,7 @@ data pipeline truncate, split and pack them.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -17,6 +17,20 @@ from numpy.typing import NDArray
 
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.data.parsing.examples import ChatExample, Example
+from sentinel_market.train.data.parsing.messages import Message
+
+
+def hash_prefixes(messages: Sequence[Message]) -> list[bytes]:
+    """Return the hash of `messages[:n]` for each n from 0 to `len(messages)`."""
+    hasher = blake3()
+    hashes = [hasher.digest()]
+    for message in messages:
+        # Reasoning does not count: it is often kept only in the last answer of a row.
+        _, text = message.split_inline_reasoning()
+        calls = [(call.name, call.arguments) for call in message.tool_calls]
+        hasher.update(json.dumps([message.role, text.strip(), calls], default=str).encode())
+        hashes.append(hasher.digest())
+    return hashes
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +56,8 @@ class Document:
     """The JSON schemas of the tools that the chat shows."""
     question: str = ""
     """The message before the first answer."""
+    prompt_hashes: tuple[bytes, ...] = ()
+    """For each answer of its row that is learned or sampled, a hash of everything before that answer."""
     row: RewardRow = field(default_factory=RewardRow)
     """The dataset row, for rewards and metrics. Its `references` are set only for GRPO prompts."""
     pending_text: str = ""
@@ -106,15 +122,11 @@ class DocumentGroup:
         """Make the group of an example's documents."""
         if not isinstance(example, ChatExample):
             return cls(documents, (documents[0].fingerprint,), location)
-        hasher = blake3()
+        prefix_hashes = hash_prefixes(example.messages)
         fingerprints = []
-        for message in example.messages:
-            # Reasoning does not count: it is often kept only in the last answer of a row.
-            text = message.split_inline_reasoning()[1].strip()
-            calls = [(call.name, call.arguments) for call in message.tool_calls]
-            hasher.update(json.dumps([message.role, text, calls], default=str).encode())
+        for length, message in enumerate(example.messages, 1):
             if message.role == "assistant":
-                fingerprints.append(hasher.digest())
+                fingerprints.append(prefix_hashes[length])
         return cls(documents, tuple(fingerprints), location)
 
     @classmethod
@@ -137,6 +149,11 @@ class DocumentGroup:
         """Divide a text into its beginning and its last `length` positions."""
         border = self.num_tokens - length
         return self.piece(0, border), self.piece(border, length)
+
+    @property
+    def prompt_hashes(self) -> tuple[bytes, ...]:
+        """The hashes of the row's prompts, in order. A plain text has none."""
+        return self.documents[0].prompt_hashes
 
     @property
     def is_text(self) -> bool:

@@ -28,7 +28,7 @@ from sentinel_market.train.data.parsing.examples import ChatExample, Example, Te
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
-from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
+from sentinel_market.train.data.tokenization.documents import Document, EncodedExample, hash_prefixes
 from sentinel_market.train.rewards.answers import PROMPT_END_TOKENS, Response, split_reasoning
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.library_errors import catch_tokenizer_errors
@@ -241,6 +241,8 @@ class Encoder:
 
         system = messages[0].content if messages[0].role == "system" else ""
         answers = [index for index, message in enumerate(messages) if message.learned]
+        prefix_hashes = hash_prefixes(messages)
+        prompt_hashes = tuple(prefix_hashes[index] for index in answers)
         documents = []
         for text in texts:
             # The tokenizer may merge the newlines after a think tag with the start of the answer. That cannot happen
@@ -251,8 +253,18 @@ class Encoder:
             ids, learned = self._call(tokenize, text.text, text.answers)
             row = chat_as_row(messages[: answers[0]], messages[answers[0]])
             del answers[: len(text.answers)]
-            document = Document(ids, learned, is_chat=True, system=system, question=text.question, row=row)
-            documents.append(replace(document, template_kwargs=chat.template_kwargs, tools=chat.tools))
+            document = Document(
+                ids,
+                learned,
+                is_chat=True,
+                system=system,
+                template_kwargs=chat.template_kwargs,
+                tools=chat.tools,
+                question=text.question,
+                prompt_hashes=prompt_hashes,
+                row=row,
+            )
+            documents.append(document)
         return EncodedExample(documents, notes)
 
     def _require_single_turn(self, answer: Message) -> None:
@@ -345,6 +357,10 @@ class Encoder:
             raise DropRowError(_NOTHING_TO_LEARN)
         document = document.piece(first, int(learned_positions[-1]) + 1)
         document = replace(document, has_start_token=document.ids[0] in self.start_ids)
+        last_prompt_position = int(learned_positions[0])
+        if last_prompt_position > 0:
+            prompt = document.piece(0, last_prompt_position)
+            document = replace(document, prompt_hashes=(prompt.fingerprint,))
         if document.ids[-1] not in self._end_ids.values():
             notes.add("the last unmasked token is not an EOS token, so the model does not learn to stop there")
         if document.is_chat and not document.has_prompt:

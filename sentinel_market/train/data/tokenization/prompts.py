@@ -18,7 +18,7 @@ from sentinel_market.train.data.parsing.columns import CHAT_COLUMNS, PROMPT_COLU
 from sentinel_market.train.data.parsing.examples import RowReader
 from sentinel_market.train.data.parsing.messages import holds_tools
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
-from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
+from sentinel_market.train.data.tokenization.documents import Document, EncodedExample, hash_prefixes
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.tools import encode_open_prompt
 
@@ -75,6 +75,9 @@ def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment 
     else:
         tokens = encoder.encode_prompt(chat)
     ids = np.array([*tokens, encoder.end_id], np.int32)
+    prompt_hashes: tuple[bytes, ...] = (hash_prefixes(chat.messages)[-1],)
+    if environment and environment.factory:
+        prompt_hashes = ()  # `reset` makes the task from all columns, so equal prompts may be different tasks.
     document = Document(
         ids,
         learned=np.arange(len(ids)) == len(ids) - 1,
@@ -83,6 +86,7 @@ def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment 
         template_kwargs=chat.template_kwargs,
         tools=chat.tools,
         question=next(message.content for message in reversed(chat.messages) if message.role != "assistant"),
+        prompt_hashes=prompt_hashes,
         row=replace(chat_as_row(chat.messages, answer), references=references),
     )
     if last.role == "assistant":
