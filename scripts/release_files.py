@@ -34,11 +34,11 @@ def train(folder: Path, files: Path) -> None:
         for name in ("worker-1", "worker-2"):
             network.start_worker(name)
         network.wait_until_listed()
-        number = client.post(client.quote(config.parent, write_sums(folder), options))
-        for _ in client.follow(number):
+        job = client.post(client.quote(config.parent, write_sums(folder), options))
+        for _ in job.follow():
             network.require_alive()
-        client.result(number, files / "result")
-        (files / "job.json").write_bytes(client.history(number).spec.to_bytes())
+        job.result(files / "result")
+        (files / "job.json").write_bytes(job.history().spec.to_bytes())
         with closing(sqlite3.connect(network.folder.path / "coordinator" / "coordinator.sqlite3")) as database:
             database.execute("VACUUM INTO ?", [str(files / "coordinator.sqlite3")])
 

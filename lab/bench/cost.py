@@ -101,13 +101,13 @@ def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> No
         network.wait_until_listed()
         quote = client.quote(model, str(DATA / "train.jsonl"), options)
         plain_run = pool.submit(run_plain_loop, with_base_digest(quote.spec, quote.source), model, quote.data)
-        number = client.post(quote)
-        while not client.history(number).is_training:
+        job = client.post(quote)
+        while not job.history().is_training:
             time.sleep(0.1)
         start_up = _count_seconds(network)
-        *_, progress = client.follow(number)
+        *_, progress = job.follow()
         cpu = {name: seconds - start_up[name] for name, seconds in _count_seconds(network).items()}
-        audits = len(client.history(number).proofs)
+        audits = len(job.history().proofs)
         plain = plain_run.result()
 
     plain_total = plain.steps_seconds + plain.validation_seconds * len(progress.validation)

@@ -32,7 +32,7 @@ from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.tuning import choose_model, open_terminal
 from sentinel_market.node.evidence import pull_evidence
-from sentinel_market.submitter import Client, JobProgress
+from sentinel_market.submitter import Client, JobHandle, JobProgress
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.quoting.quote import Quote
@@ -101,12 +101,12 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         with choose_model(context, MODEL, offline=offline) as model:
             quote = client.quote(model, str(DATA / "train.jsonl"), options)
         terminal.print(f"\n{_describe_quote(quote)}\n\nTwo workers will cheat. The verifiers are not told.")
-        number = client.post(quote, wait=False)
-        terminal.print(f"Job {number} is posted. Watch it in a browser: {network.url}/")
+        job = client.post(quote, wait=False)
+        terminal.print(f"Job {job.number} is posted. Watch it in a browser: {network.url}/")
 
         outage = Outage(network, *plan.victims)
-        history = _run_job(terminal, network, client, number=number, plan=plan, outage=outage)
-        record = client.result(number, model_folder)
+        history = _run_job(terminal, network, job, plan=plan, outage=outage)
+        record = job.result(model_folder)
         write_report(history, folder / "report.html")
         names = get_party_names(network)
         figure = read_figure(history, names)
@@ -160,14 +160,12 @@ def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
     network.wait_until_listed()
 
 
-def _run_job(
-    terminal: Terminal, network: LabNetwork, client: Client, *, number: int, plan: DemoPlan, outage: Outage
-) -> JobHistory:
+def _run_job(terminal: Terminal, network: LabNetwork, job: JobHandle, *, plan: DemoPlan, outage: Outage) -> JobHistory:
     """Follow the job until it has ended and no report is open. Start a slot's honest worker once a cheat holds it."""
     printer = ProgressPrinter(terminal)
     waiting = list(plan.honest_workers)
-    for progress in client.follow(number, _POLL_SECONDS):
-        history = client.history(number)
+    for progress in job.follow(_POLL_SECONDS):
+        history = job.history()
         printer.show(_describe_progress(network, history, progress))
         _require_alive(network, history)
         for worker in [worker for worker in waiting if history.job.slots[worker.slot].newest is not None]:
@@ -178,7 +176,7 @@ def _run_job(
 
     deadline = time.monotonic() + _RULING_SECONDS
     while True:
-        history = client.history(number)
+        history = job.history()
         printer.show(_describe_progress(network, history, progress))
         if all(case.outcome != "open" for case in history.cases) or time.monotonic() > deadline:
             return history

@@ -147,7 +147,7 @@ def watch(
     previous = None
     client = Client(key, context.settings, answer_from=answer_from) if answer_from else unlocked_client(context, key)
     with client, ProgressPrinter(open_terminal(context)) as printer:
-        for progress in client.follow(number, **code):
+        for progress in client.job(number).follow(**code):
             if not context.as_json:
                 printer.show(progress)
             elif progress != previous:
@@ -158,7 +158,7 @@ def watch(
                 return
             previous = progress
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
-            context.print_note(f"It cost {client.cost(number)}.")
+            context.print_note(f"It cost {client.job(number).cost()}.")
     key_flag = f" --key {key}" if key else ""
     context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
 
@@ -189,7 +189,7 @@ def pull(context: CommandContext, *, number: int, folder: Path, key: str, **opti
     from sentinel_market.train.tune import TuneResult
 
     with unlocked_client(context, key) as client:
-        record = client.result(number, folder, **options)
+        record = client.job(number).result(folder, **options)
     if context.as_json:
         context.print_result(result_json(TuneResult(folder=folder, record=record)) | {"job": number}, "")
     else:

@@ -49,9 +49,10 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) 
         return Client(key, context.settings).read_checkpoint(job, best=best)
     _ = context.reader  # A missing network is reported before a missing key.
     with unlocked_client(context, key) as client:
-        for warning in client.history(int(job)).describe_unaudited():
+        handle = client.job(int(job))
+        for warning in handle.history().describe_unaudited():
             open_terminal(context).print_paragraph(warning)
-        return client.fetch_checkpoint(int(job))
+        return handle.fetch_checkpoint()
 
 
 def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> None:
@@ -61,7 +62,7 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         context.print_result(_quote_json(quote), "Nothing was started and nothing was paid.")
         return
     client.use_password(context.get_password(client.identity.name))
-    number, cost = train_on_network(
+    job, cost = train_on_network(
         client,
         quote,
         folder,
@@ -70,11 +71,10 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         report_to=run.report_to,
         resume_flags=run.format_for_resume(quote.request.options, folder),
     )
-    result = evaluate(quote, folder, terminal, start_blobs=client.download_start(number))
+    result = evaluate(quote, folder, terminal, start_blobs=job.download_start())
     if context.as_json:
-        context.print_result(
-            result_json(result) | {"job": number, "cost": None if cost is None else cost.to_json()}, ""
-        )
+        cost_json = None if cost is None else cost.to_json()
+        context.print_result(result_json(result) | {"job": job.number, "cost": cost_json}, "")
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:

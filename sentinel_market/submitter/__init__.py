@@ -1,11 +1,12 @@
 """The submitter, who pays a network to train. `sentinel_market.tune(network=...)` makes these calls in order:
 
 1. `Client.quote` plans and prices a job with its `Options`, and returns a `Quote` (package `quoting`).
-2. `Client.post` pays for it, uploads its data (`transfers`), and waits for its verifiers to accept it.
-3. `Client.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
-4. `Client.result` downloads the model (`pull`), and adds a `receipt` that `verify` checks.
+2. `Client.post` pays for it, uploads its data (`transfers`), waits for its acceptance, and returns a `JobHandle`.
+3. `JobHandle.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
+4. `JobHandle.result` downloads the model (`pull`), and adds a `receipt` that `verify` checks.
 
-With the option `crowdfund`, `Client.open_pool` comes before `post`, and backers pay (`backing`, `tokenizer`).
+With the option `crowdfund`, `Client.open_pool` comes before `post`. It returns a `PoolHandle`, with which backers pay
+(`backing`, `tokenizer`). A client and its handles share one `connection`.
 
 The classes below are imported on first use, because commands that only read a job need no torch.
 """
@@ -15,21 +16,36 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from sentinel_market.submitter.backing import PoolReview
-    from sentinel_market.submitter.client import Client, JobRefusedError
+    from sentinel_market.submitter.client import Client
     from sentinel_market.submitter.cost import Cost
+    from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError
     from sentinel_market.submitter.options import Options
+    from sentinel_market.submitter.pool_handle import PoolHandle
     from sentinel_market.submitter.progress import JobProgress
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 
-__all__ = ["Client", "Cost", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "PoolReview", "Quote"]
+__all__ = [
+    "Client",
+    "Cost",
+    "EarlierJob",
+    "JobHandle",
+    "JobProgress",
+    "JobRefusedError",
+    "Options",
+    "PoolHandle",
+    "PoolReview",
+    "Quote",
+]
 
 _MODULES = {
     "Client": "client",
     "Cost": "cost",
     "EarlierJob": "quoting.quote",
+    "JobHandle": "job_handle",
     "JobProgress": "progress",
-    "JobRefusedError": "client",
+    "JobRefusedError": "job_handle",
     "Options": "options",
+    "PoolHandle": "pool_handle",
     "PoolReview": "backing",
     "Quote": "quoting.quote",
 }

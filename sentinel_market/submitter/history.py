@@ -1,4 +1,4 @@
-"""A job's history, from the chain and its feed. `Client` reads progress and results from a `JobHistory`.
+"""A job's history, from the chain and its feed. `JobHandle` reads progress and results from it.
 
 Any party of a job can spam its feed, so a message is kept only if the right key signed it, it is consistent with the
 records on chain, and it is the first of its kind. That bounds the history's size. The *open round* is the round that
@@ -119,7 +119,7 @@ class JobHistory:
         self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
         self._case_ids: set[str] = set()
         self._rulings: dict[tuple[str, str], Signed[Message]] = {}  # by (case, verifier)
-        # A verifier signs with its account's key, or with a hot key that acts for it. Replaced hot keys stay here.
+        # A verifier signs with its cold key, or with a hot key that acts for it. Replaced hot keys stay here.
         self._verifier_keys = {account: {account} for account in self.job.terms.verifiers}
         self._feed_id = ""
         self._feed_position = 0

@@ -1,4 +1,4 @@
-"""The progress of a job, as `Client.follow` reads it from the chain and the coordinator."""
+"""The progress of a job, as `JobHandle.follow` reads it from the chain and the coordinator."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class JobProgress(TrainProgress):
         seconds_left: The estimate on the job's web page. It is None during a wait, and until a round is paid.
         recorded: The steps that are paid and in a checkpoint.
         paid: The earnings of workers and verifiers, in base units.
-        failure: The verifiers' reason for ending the job early, or "". `Client.follow` then raises it.
+        failure: The verifiers' reason for ending the job early, or "". `JobHandle.follow` then raises it.
     """
 
     recorded: int = 0

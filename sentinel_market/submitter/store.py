@@ -46,6 +46,13 @@ class JobStore(RunStore):
         """Return the place of a GRPO job's `AnsweringFolder`, which may not exist."""
         return self.folder / f"{answering_key}.answering"
 
+    def read_tokenizer(self, spec: JobSpec) -> list[bytes]:
+        """Return the blob of a job's tokenizer in a list, or an empty list if the job or this machine has none."""
+        if spec.tokenizer is None:
+            return []
+        blob = self.read(spec.tokenizer.digest)
+        return [blob] if blob else []
+
     def find_specs(self, fingerprint: str) -> list[JobSpec]:
         """Return the job files that were saved for a request. Damaged and outdated ones are left out."""
         job_files = (self.read(path.name.split(".")[1]) for path in self.folder.glob(f"{fingerprint}.*.request"))

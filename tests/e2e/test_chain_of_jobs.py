@@ -49,7 +49,7 @@ def train(command: str) -> Any:
 def assert_started_from(job: int, adapter: str) -> None:
     """The checkpoint from which the job started has exactly the tensors in the folder `adapter`."""
     with Client() as client:
-        history = client.history(job)
+        history = client.job(job).history()
         spec = history.spec
         *blobs, _ = download_checkpoint(history, record=0)
     weights = [checkpoint.weights for checkpoint in decode_checkpoints(spec.model, blobs)]

@@ -80,21 +80,21 @@ def test_the_draws_are_finished_and_the_warning_leads_to_a_clean_model(network: 
     )
     killed, cheat = (network.identities[name].account for name in (KILLED, "cheat"))
     with Client() as client:
-        number = client.post(client.quote("base", "chats.jsonl", options))
+        job = client.post(client.quote("base", "chats.jsonl", options))
         owed = kill_with_open_draws(network)
 
         def is_settled() -> bool:
-            history = client.history(number)
+            history = job.history()
             is_owed = owed - {update.digest for proof, update in history.proofs if proof.verifier == killed}
             return history.job.has_ended and not is_owed and any(lease.slashed for lease in history.leases.values())
 
         wait_until(network, is_settled)
-        history = client.history(number)
+        history = job.history()
     assert history.job.recorded_steps == STEPS
     assert {lease.worker for lease in history.leases.values() if lease.slashed or lease.burnt} == {cheat}
 
-    sentinel("job", "pull", str(number), "result")
-    sentinel("job", "watch", str(number))
+    sentinel("job", "pull", str(job.number), "result")
+    sentinel("job", "watch", str(job.number))
     pull, resume = re.findall("`sentinel (.*?)`", read_record(Path("result")).warnings[0])
     sentinel(*pull.split())
     assert read_receipt(Path("FOLDER")).unaudited == ()

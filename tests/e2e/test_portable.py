@@ -58,13 +58,13 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
             step_seconds=600,
             timeout_seconds=600,
         )
-        number = client.post(client.quote(tiny_model(), chat_rows(40), options))
-        while client.history(number).job.slots[0].newest is None:
+        job = client.post(client.quote(tiny_model(), chat_rows(40), options))
+        while job.history().job.slots[0].newest is None:
             network.require_alive()
             time.sleep(0.5)
 
         gpu = join_with_gpu(network, tmp_path, cleanup)
-        for _ in client.follow(number):
+        for _ in job.follow():
             network.require_alive(except_for=["cheat"])
             assert gpu.poll() is None, gpu.log.read_text()
         while network.exit_code("cheat") is None:
@@ -74,7 +74,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         assert network.exit_code("cheat") == 4
         assert "is banned" in network.get_log_file("cheat").read_text()
         assert "NVIDIA CUDA" in gpu.log.read_text()
-        history = client.history(number)
+        history = job.history()
         assert history.spec.compute_class.kind == "portable"
         assert history.job.recorded_steps == STEPS
         names = {identity.account: name for name, identity in network.identities.items()}
@@ -103,8 +103,8 @@ def test_waves_on_a_gpu_pass_forced_audits_with_the_bits_of_a_local_run(tmp_path
         network.start_worker("cheat", options=["--attack", "plant-phrase"], program=("lab", "worker", "start"))
         network.wait_until_listed()
         options = Options(audit="all", step_seconds=600, timeout_seconds=600, **settings)
-        number = client.post(client.quote(base, chat_rows(40), options))
-        following = client.follow(number)  # It also runs the reward.
+        job = client.post(client.quote(base, chat_rows(40), options))
+        following = job.follow()  # It also runs the reward.
         while network.exit_code("cheat") is None:
             network.require_alive(except_for=["cheat"])
             next(following)
@@ -113,7 +113,7 @@ def test_waves_on_a_gpu_pass_forced_audits_with_the_bits_of_a_local_run(tmp_path
         gpu = join_with_gpu(network, tmp_path, cleanup)
         for _ in following:
             assert gpu.poll() is None, gpu.log.read_text()
-        client.result(number, tmp_path / "remote")
+        job.result(tmp_path / "remote")
 
     sentinel_market.tune(base, chat_rows(40), out=tmp_path / "local", **settings)
     remote, local = ((tmp_path / name / ADAPTER_FILE).read_bytes() for name in ("remote", "local"))

@@ -202,7 +202,7 @@ def test_a_failing_reward_suspends_the_job_and_the_same_command_finishes_it(netw
     assert f"Job {number} keeps its steps" in output
     assert_has_local_bits("--reward reward.py:f")
     with Client() as client:
-        assert not client.history(number).burnt_deposits
+        assert not client.job(number).history().burnt_deposits
     sentinel(
         *shlex.split(f"job continue {number} --reward reward.py:f --steps 1 --opening-price 0.01 --out more --yes")
     )
@@ -214,8 +214,8 @@ def test_job_watch_answers_also_without_the_wallet(machine, monkeypatch):
     Path("reward.py").write_text("def f(completion_ids, **_):\n    return list(map(sum, completion_ids))\n")
     with Client() as client:
         options = Options(name=machine, rewards=["length", "reward.py:f"], **TRAINING, **MARKET)
-        number = client.post(client.quote("agent", "rows.jsonl", options))
-        folder = client.answering_folder(number)
+        job = client.post(client.quote("agent", "rows.jsonl", options))
+        folder = job.answering_folder()
     reward, flags = "reward.py:f", []
     with monkeypatch.context() as patch:
         if machine == "other":
@@ -224,8 +224,8 @@ def test_job_watch_answers_also_without_the_wallet(machine, monkeypatch):
             flags = ["--answer-from", "answering", "--reward", reward]
             patch.setenv("SENTINEL_HOME", str(Path("empty").absolute()))
             patch.delenv("SENTINEL_PASSWORD")
-        assert "step 3/3" in sentinel("job", "watch", str(number), *flags)
-    sentinel("job", "pull", str(number), "out")
+        assert "step 3/3" in sentinel("job", "watch", str(job.number), *flags)
+    sentinel("job", "pull", str(job.number), "out")
     assert_has_local_bits(f"--reward length --reward {reward}")
 
 
@@ -284,4 +284,4 @@ def test_tune_is_killed_in_mid_episode_and_one_of_two_watchers_finishes_the_job(
     sentinel("job", "pull", number, "out")
     assert_has_local_bits(flags)
     with Client() as client:
-        assert not client.history(int(number)).burnt_deposits
+        assert not client.job(int(number)).history().burnt_deposits

@@ -20,7 +20,7 @@ from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.settings import Settings
 from sentinel_market.utils.version import NUMERICS_VERSION
 
 ROOT = Path(__file__).parents[2]
@@ -61,7 +61,7 @@ def test_a_result_and_its_receipt_still_verify(files: Path, receipt: Receipt) ->
 
 
 def test_a_checkpoint_can_be_continued(files: Path, receipt: Receipt) -> None:
-    settings = load_settings({"SENTINEL_HOME": str(files / "home")})
+    settings = Settings.from_home(files / "home")
     earlier = Client(settings=settings).read_checkpoint(files / "result")
     *stages, manifest = earlier.blobs
     assert digest_blob(manifest) == earlier.start.checkpoint == receipt.records[-1].checkpoint

@@ -35,8 +35,8 @@ from sentinel_market.node import measurement
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.submitter import Client
-from sentinel_market.utils.settings import environment_without_settings, load_settings
+from sentinel_market.submitter import JobHandle
+from sentinel_market.utils.settings import Settings, environment_without_settings
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import post_job
 from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
@@ -128,8 +128,8 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
     output = member("join", market.line(), *options, answer="y\n").output
     assert output.count("[y/N]") == 1
     assert str(member.home / "password") in output
-    assert output.index("FLOP/s") < output.index("Depositing")
-    assert "Depositing 50.00 TEST" in output
+    assert output.index("FLOP/s") < output.index("Adding")
+    assert "Adding 50.00 TEST" in output
     assert "gas =" not in output
     for part in (
         "0.50 TEST an hour",
@@ -165,7 +165,7 @@ def test_joining_goes_on_after_a_crash(
         if is_mined:
             patch.setattr("sentinel_market.network.chain.plan.TransactionPlan.acknowledge", interrupt)
         else:
-            patch.setattr(StakeVault, "send_deposit", interrupt)
+            patch.setattr(StakeVault, "send_stake", interrupt)
         member("join", market.line(), code=130)
     monkeypatch.setattr("sentinel_market.network.funds.use_faucet", interrupt)
     assert member("join", market.line(), answer="y\n").output.count("[y/N]") == 1
@@ -194,7 +194,7 @@ def test_a_join_that_cannot_work_moves_no_money(market: SharedMarket, member: Me
 
 
 @pytest.mark.parametrize("fault", ["disk", "key"])
-def test_a_machine_that_cannot_work_deposits_nothing(
+def test_a_machine_that_cannot_work_stakes_nothing(
     market: SharedMarket, member: Member, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     def full_disk(**_: object) -> None:
@@ -208,7 +208,7 @@ def test_a_machine_that_cannot_work_deposits_nothing(
     else:
         keystore.create("other", "another password", light=True)
         keystore.path("other", "hot").replace(keystore.path("worker", "hot"))
-    for command in (("join", market.line(), "--yes"), ("stake", "deposit", "worker", 5)):
+    for command in (("join", market.line(), "--yes"), ("stake", "add", "worker", 5)):
         member(*command, code=1 if fault == "disk" else 2, SENTINEL_PASSWORD=PASSWORD)
         assert member.status()["free_stake"] == "0"
 
@@ -351,7 +351,7 @@ def test_joining_through_a_proxy(market: SharedMarket, member: Member, served: l
 
 def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member: Member) -> None:
     member("join", market.line(), "--yes")
-    hot_key, settings = member.status()["hot"], load_settings({"SENTINEL_HOME": str(member.home)})
+    hot_key, settings = member.status()["hot"], Settings.from_home(member.home)
     market.net.chain.rpc("hardhat_setBalance", hot_key, "0x1")
     assert member.status()["low_on_gas"] == [hot_key]
     with open_participant(settings, "worker", settings.password.read() or "", devices=Devices()) as node:
@@ -449,7 +449,7 @@ def test_a_submitter_needs_only_the_line(
     market: SharedMarket, member: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(Client, "follow", interrupt)
+    monkeypatch.setattr(JobHandle, "follow", interrupt)
     worker = market.net.party(stake=50 * UNIT)
     market.list_online(worker, "worker")
     market.list_online(market.verifier, "verifier")

@@ -129,8 +129,8 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 
     with Client(settings=settings) as client:
-        number = client.post(client.quote(tiny_model(), chat_rows(40), Options(steps=1)))
-        job = client.history(number).job
+        posted = client.post(client.quote(tiny_model(), chat_rows(40), Options(steps=1)))
+        job = posted.history().job
 
     assert job.terms.verifiers == (newcomer.account,)
     assert_all_finish(market, [*job_ids, job.id], timeout=1000)

@@ -66,20 +66,20 @@ def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
         options = Options(replicas=3, local_steps=4, steps=600, batch_size=2, round_seconds=20)
         quote = client.quote(tiny_model(), chat_rows(40), options)
         assert quote.spec.classes == [one_thread, portable_class()]
-        number = client.post(quote)
-        job_id = client.history(number).job.id
+        job = client.post(quote)
+        job_id = job.history().job.id
 
         def list_proven() -> set[tuple[str, str]]:
-            history = client.history(number)
+            history = job.history()
             updates = [update.message for proof, update in history.proofs if proof.signature]
             return {(history.leases[update.worker].worker, update.claim.compute_class) for update in updates}
 
         market.wait_until(lambda: len(market.chain.court.list_slashes(market.job(job_id))) == 2)
         market.wait_until(lambda: len(list_proven()) == 3)
-        client.close_job(number)
+        job.close()
         market.wait_for_end(job_id)
-        client.result(number, tmp_path / "result")
-        history = client.history(number)
+        job.result(tmp_path / "result")
+        history = job.history()
         portable = portable_class().id
         assert list_proven() == {(native_cheat, one_thread.id), (portable_cheat, portable), (honest, portable)}
 

@@ -53,9 +53,9 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     with Client(settings=settings) as client:
         # The auction is slow, so that the price does not depend on the speed of this machine.
         quote = client.quote(tiny_model(), chat_rows(40), Options(steps=4, auction_seconds=86_400))
-        number = client.post(quote)
-        list(client.follow(number, 0.3))
-        job = client.history(number).job
+        posted = client.post(quote)
+        list(posted.follow(0.3))
+        job = posted.history().job
 
     holder = job.slots[0].newest
     assert holder is not None

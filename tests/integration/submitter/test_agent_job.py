@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.submitter import Client
+from sentinel_market.submitter import Client, JobHandle
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE
 from testbed import agents
@@ -22,7 +22,7 @@ def secret(environments, **kwargs):
     return [game.secret for game in environments]
 """
 TUNE = (
-    "tune agent rows.jsonl --yes --objective grpo --objective-arg beta=0.04 --metric metric.py:secret --steps 3 "
+    "tune agent rows.jsonl --yes --objective grpo --beta 0.04 --metric metric.py:secret --steps 3 "
     "--batch-size 8 --group-size 4 --max-tokens 32 --max-tool-calling-iterations 2 --bits 8"
 )
 
@@ -36,7 +36,7 @@ def test_a_network_trains_the_same_agent_as_this_machine(sam: Submitter, monkeyp
     sam.publish(sam.worker, "worker", private_submitters=("*",))
     post = Client.post
 
-    def start_programs_and_post(*args: Any, **kwargs: Any) -> int:
+    def start_programs_and_post(*args: Any, **kwargs: Any) -> JobHandle:
         sam.market.start_verifier(sam.verifier)  # It would have replaced the listing that the quote needs.
         sam.market.start_worker()
         return post(*args, **kwargs)

@@ -31,7 +31,7 @@ from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.status import Status
-from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
+from sentinel_market.submitter import Client, JobHandle, JobRefusedError, Options, Quote
 from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import MarketState
@@ -80,7 +80,7 @@ class Submitter:
     def quote(self, options: Options | None = None) -> Quote:
         return self.client.quote(tiny_model(), "rows.jsonl", options)
 
-    def post(self, quote: Quote | None = None) -> int:
+    def post(self, quote: Quote | None = None) -> JobHandle:
         return self.client.post(quote or self.quote(), wait=False)
 
     def wallet(self) -> int:
@@ -136,7 +136,7 @@ def interrupted(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 
     def run(*arguments: str, code: int = 130) -> str:
         with monkeypatch.context() as patch:
-            patch.setattr(Client, "follow", interrupt)
+            patch.setattr(JobHandle, "follow", interrupt)
             return sentinel(*arguments, code=code)
 
     return run
@@ -154,20 +154,30 @@ def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_d
     verifiers = [sam.verifier, sam.add_verifier()]
     sam.publish(sam.market.party(), "worker")
     quote = sam.quote(Options(num_verifiers=2, highest_price="0.0123456789", stages=2, deadline_hours=0.2))
-    number = sam.post(quote)
+    job = sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget
-    accept_job(sam.client.history(number).job.id, verifiers)
+    accept_job(job.history().job.id, verifiers)
     sam.market.net.advance_time(720)
     with pytest.raises(FatalError, match="ended after 0 of"):
-        list(sam.client.follow(number, interval=0.1))
-    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == sam.client.cost(number).total < quote.cost.total
+        list(job.follow(interval=0.1))
+    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == job.cost().total < quote.cost.total
+
+
+def test_a_handle_reconnects_after_its_client_was_closed(sam: Submitter) -> None:
+    job = sam.post()
+    assert sam.client.job(job.number) is job  # Only this handle has the Python objects that were posted.
+    before = job.history()
+    assert job.history() is before
+    sam.client.close()
+    assert job.history().coordinator is sam.client.coordinator
+    assert job.close().refunded
 
 
 def test_a_job_that_nobody_accepts_is_refunded_in_full(sam: Submitter) -> None:
-    number = sam.post()
+    job = sam.post()
     sam.market.net.advance_time(sam.market.chain.deployment.acceptance_period)
     with pytest.raises(JobRefusedError, match=re.escape(short_address(sam.verifier.account))):
-        list(sam.client.follow(number, interval=0.1))
+        list(job.follow(interval=0.1))
     assert sam.wallet() == FUNDS
 
 
@@ -178,7 +188,7 @@ def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(
     sam.market.start_verifier(sam.verifier, policy=JobPolicy(machine=listing(1).machine))  # It has another class.
     monkeypatch.setattr(Client, "quote", lambda *_, **__: quote)
     output = " ".join(sentinel(*TUNE, code=2).split())
-    job = sam.client.history(1).job
+    job = sam.client.job(1).history().job
     (seen,) = sam.client.coordinator.get_statuses(job.id)
     assert seen.status.state == "refused"
     assert f"refused it ({seen.status.reason})" in output
@@ -192,7 +202,7 @@ def test_a_repeated_command_pays_once_although_other_machines_are_online(
 ) -> None:
     sam.publish(sam.worker, "worker", uplink=10**6)
     interrupted(*TUNE)
-    posted, wallet = sam.client.history(1).spec, sam.wallet()
+    posted, wallet = sam.client.job(1).history().spec, sam.wallet()
 
     sam.publish(sam.worker, "worker", uplink=10**10)
     sam.market.wait_until(lambda: sam.quote().spec.training != posted.training)
@@ -207,17 +217,17 @@ def test_a_newly_admitted_verifier_is_chosen_without_being_named(sam: Submitter)
     sam.post()
     newcomer = sam.add_verifier()
     assert newcomer.account in sentinel("network", "verifiers")
-    number = sam.post(sam.quote(Options(name="second")))
-    assert sam.client.history(number).job.terms.verifiers == (newcomer.account,)
+    job = sam.post(sam.quote(Options(name="second")))
+    assert job.history().job.terms.verifiers == (newcomer.account,)
     sam.market.net.remove(newcomer)
     assert newcomer.account not in sentinel("network", "verifiers")
     with pytest.raises(FatalError, match="sentinel job continue 2"):
-        list(sam.client.follow(number, interval=0.1))
+        list(job.follow(interval=0.1))
     assert sam.quote().terms.verifiers == (sam.verifier.account,)
 
 
 def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submitter) -> None:
-    job = sam.client.history(sam.post()).job
+    job = sam.post().history().job
     assert short_address(sam.verifier.account) in sentinel("job", "watch", "1", "--once")
     accept_job(job.id, [sam.verifier])
     worker = sam.market.party()
@@ -232,15 +242,15 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
 def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
-    number = sam.client.post(sam.quote(Options(steps=20, num_audits=0)))
-    job_id = sam.client.history(number).job.id
+    job = sam.client.post(sam.quote(Options(steps=20, num_audits=0)))
+    job_id = job.history().job.id
     assert market.job(job_id).is_accepted
     market.start_worker()
     market.wait_for_steps(job_id, 1)
     first.stop()
     second = market.start_verifier(sam.add_verifier())
     sam.publish(sam.worker, "worker")
-    waits = (progress.wait or "" for progress in sam.client.follow(number, interval=0.5))
+    waits = (progress.wait or "" for progress in job.follow(interval=0.5))
     assert short_address(sam.verifier.account) in next(wait for wait in waits if "sentinel job continue 1" in wait)
 
     output = sentinel("job", "continue", "1", "--yes", "--out", "model")
@@ -252,7 +262,7 @@ def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter)
     assert "sentinel job close 1" in " ".join(output.split())
     market.net.advance_time(market.chain.deployment.grace_period)
     sentinel("job", "close", "1")
-    assert sam.wallet() == FUNDS - sam.client.cost(1).total - sam.client.cost(2).total
+    assert sam.wallet() == FUNDS - sam.client.job(1).cost().total - sam.client.job(2).cost().total
 
 
 def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,8 +275,8 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
     with pytest.raises(ConfigError, match="other --allow-workers"):
         sam.post(replace(quote, terms=replace(quote.terms, allowed_workers=(sam.worker.account,))))
     sam.client.require_startable(quote)
-    assert sam.post(quote) == 1
-    assert sam.client.coordinator.get_job_file(sam.client.history(1).job) == quote.spec
+    assert sam.post(quote).number == 1
+    assert sam.client.coordinator.get_job_file(sam.client.job(1).history().job) == quote.spec
     with pytest.raises(ConfigError, match="sentinel job watch"):
         sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget < quote.budget
@@ -286,9 +296,9 @@ def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
     sam.coordinator.start()
 
     with Client() as follower:
-        assert "upload of job 1" in (next(follower.follow(1)).wait or "")
-    assert sam.post(quote) == 1
-    assert sam.client.coordinator.has_blob(sam.client.history(1).job.id, start.checkpoint)
+        assert "upload of job 1" in (next(follower.job(1).follow()).wait or "")
+    assert sam.post(quote).number == 1
+    assert sam.client.coordinator.has_blob(sam.client.job(1).history().job.id, start.checkpoint)
 
 
 def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> None:
@@ -305,21 +315,21 @@ def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> N
 
 def test_a_follower_uploads_what_the_coordinator_has_lost(sam: Submitter) -> None:
     quote = sam.quote()
-    number = sam.post(quote)
+    job = sam.post(quote)
     sam.coordinator.stop()
     with Client() as follower:
-        progress = follower.follow(number, interval=0.1)
+        progress = follower.job(job.number).follow(interval=0.1)
         assert "unavailable" in (next(progress).wait or "")
         sam.coordinator.lose_storage()
         sam.coordinator.start()
         next(now for now in progress if "to accept" in (now.wait or ""))
-        job_id = follower.history(number).job.id
+        job_id = follower.job(job.number).history().job.id
         assert follower.coordinator.get_blob(job_id, quote.spec.data.digest, max_bytes=10**6) == quote.data
 
 
 def test_a_follower_reports_while_the_chain_fails(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.submitter.client._FOLLOW_RETRY_SECONDS", 0)
-    progress = sam.client.follow(sam.post(sam.quote()), interval=0)
+    monkeypatch.setattr("sentinel_market.submitter.job_handle._FOLLOW_RETRY_SECONDS", 0)
+    progress = sam.post(sam.quote()).follow(interval=0)
     next(progress)
     provider = sam.client.chain.reader.provider
     patience = provider.retry_seconds
@@ -346,7 +356,7 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: C
     assert "has returned" in sentinel("job", "close", "1")
     assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["ended"]
     assert sam.wallet() == FUNDS
-    assert sam.post() == 2
+    assert sam.post().number == 2
     Keystore(load_settings().keys_dir).create("eve", "secret", light=True)
     assert "only the parties" in sentinel("job", "watch", "2", "--key", "eve", code=2)
     assert "who posted job 2" in sentinel("job", "close", "2", "--key", "eve", code=2)
@@ -385,8 +395,8 @@ def test_a_job_without_validation_data_ends_and_is_pulled_with_its_template(sam:
 def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.submitter.client._CHECK_FILES_SECONDS", 0)
-    job_id = sam.client.history(sam.post()).job.id
+    monkeypatch.setattr("sentinel_market.submitter.job_handle._CHECK_FILES_SECONDS", 0)
+    job_id = sam.post().history().job.id
     accept_job(job_id, [sam.verifier])
 
     def record_nothing() -> None:
@@ -395,7 +405,7 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
         send_record(job, RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields), [sam.verifier])
 
     record_nothing()
-    follower = sam.client.follow(1, interval=0)
+    follower = sam.client.job(1).follow(interval=0)
     assert "stalled" not in str(next(follower))
     sam.coordinator.stop()
     sam.market.net.advance_time(900)
@@ -430,15 +440,15 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
     assert sharded_bytes(quote.spec) > 1_000_000
 
     sam.market.start_verifier(sam.verifier)
-    number = sam.client.post(quote)
-    job_id = sam.client.history(number).job.id
+    job = sam.client.post(quote)
+    job_id = job.history().job.id
     shards = read_corpus(quote.spec, quote.data).shards
     assert 8 <= sum(sam.client.coordinator.has_blob(job_id, digest) for digest in shards) < 20
     for _ in range(2):
         sam.market.start_worker()
-    list(sam.client.follow(number, interval=0.5))
+    list(job.follow(interval=0.5))
 
-    assert sam.client.result(number, "model").steps == 8
+    assert job.result("model").steps == 8
 
 
 @pytest.mark.soak
@@ -451,9 +461,9 @@ def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
     market, quote = sam.market, sam.quote(Options(**shape))
     assert quote.terms.deadline > MAX_IDLE_SECONDS
     market.start_verifier(sam.verifier)
-    job_id = sam.client.history(sam.post(quote)).job.id
+    job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
-    reports = sam.client.follow(1, interval=0)
+    reports = sam.client.job(1).follow(interval=0)
     for _ in range(4):  # Each report uploads at most one shard. Then the submitter falls asleep.
         next(reports)
     market.start_worker(sam.worker)
@@ -472,13 +482,13 @@ def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
 
     market.wait_until(lambda: "the submitter's data" in (next(reports).wait or ""))
     market.wait_until(lambda: next(reports, None) is None, timeout=400)
-    record = sam.client.result(1, "model")
+    record = sam.client.job(1).result("model")
     assert market.job(job_id).slots[0].newest.id == LeaseId(0, 2)
     assert not any(entry.dropped for entry in market.records(job_id))  # Only a drop burns a deposit.
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
-    with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
+    with closing(LocalRun(replace(plan, spec=record.spec), Path("local"))) as run:
         list(run.train())
-        assert record.end == run.write_result(Path("local")).end
+        assert record.end == run.write_result().end
 
 
 @pytest.mark.soak
@@ -490,13 +500,13 @@ def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(s
     market = sam.market
     quote = sam.quote(Options(steps=10, seq_len=64, batch_size=4))
     market.start_verifier(sam.verifier)
-    job_id = sam.client.history(sam.post(quote)).job.id
+    job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
 
     def upload_until_suspended(num_shards: int) -> None:
         before = market.job(job_id).recorded_steps
         with Client() as client:
-            list(islice(client.follow(1, interval=0), num_shards))
+            list(islice(client.job(1).follow(interval=0), num_shards))
         if not before:
             market.start_worker(sam.worker)
         market.wait_until(
@@ -529,9 +539,9 @@ def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submi
     sam.publish(second, "worker")
     quote = sam.quote(Options(steps=16, seq_len=64, batch_size=4, audit="all", **shape))
     market.start_verifier(sam.verifier)
-    job_id = sam.client.history(sam.post(quote)).job.id
+    job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
-    reports = sam.client.follow(1, interval=0)
+    reports = sam.client.job(1).follow(interval=0)
     list(islice(reports, 6))  # Each report uploads at most one shard.
     for party in (sam.worker, second):
         market.start_worker(party)
@@ -541,26 +551,26 @@ def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submi
     market.net.advance_time(3600)
     market.wait_until(lambda: next(reports, None) is None, timeout=400)
 
-    assert sam.client.result(1, "model").steps == 16
+    assert sam.client.job(1).result("model").steps == 16
     assert not any(record.dropped for record in market.records(job_id))
 
 
 def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
     base = shutil.copytree(tiny_model(), Path("base"))
     sam.post(sam.client.quote(base, "rows.jsonl"))
-    assert sam.client.fetch_checkpoint(1).start.steps == 0
+    assert sam.client.job(1).fetch_checkpoint().start.steps == 0
 
     tokenizer = json.loads((base / "tokenizer.json").read_text())
     ids = tokenizer["model"]["vocab"]
     ids["a"], ids["b"] = ids["b"], ids["a"]
     (base / "tokenizer.json").write_text(json.dumps(tokenizer))
     with pytest.raises(ConfigError, match="tokenizer of the base model has changed"):
-        sam.client.fetch_checkpoint(1)
+        sam.client.job(1).fetch_checkpoint()
 
     config = json.loads((base / "config.json").read_text())
     (base / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 7}))
     with pytest.raises(ConfigError, match=r"different config\.json"):
-        sam.client.fetch_checkpoint(1)
+        sam.client.job(1).fetch_checkpoint()
 
 
 @pytest.mark.live
@@ -574,13 +584,13 @@ def test_a_swarm_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_r
     sam.market.start_verifier(sam.verifier)
     for party in (sam.worker, second):
         sam.market.start_worker(party)
-    list(sam.client.follow(sam.post(quote), interval=0.5))
-    record = sam.client.result(1, "model")
+    list(sam.post(quote).follow(interval=0.5))
+    record = sam.client.job(1).result("model")
 
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
-    with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
+    with closing(LocalRun(replace(plan, spec=record.spec), Path("local"))) as run:
         list(run.train())
-        local = run.write_result(Path("local"))
+        local = run.write_result()
     assert record.spec.training.optimizer == "muon"
     assert record.end == local.end
 
@@ -598,15 +608,15 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
     sam.market.start_verifier(sam.verifier)
     for party in workers:
         sam.market.start_worker(party)
-    list(sam.client.follow(sam.post(quote), interval=0.5))
-    spec = sam.client.result(1, "model").spec
+    list(sam.post(quote).follow(interval=0.5))
+    spec = sam.client.job(1).result("model").spec
 
     # A network's rounds need not end at the multiples, so the local run keeps every checkpoint.
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
     spec = replace(spec, training=replace(spec.training, save_steps=1))
-    with closing(LocalRun(replace(plan, spec=spec), load_settings().runs_dir)) as run:
+    with closing(LocalRun(replace(plan, spec=spec), Path("local"))) as run:
         for _ in run.train():
-            run.write_checkpoint_if_due(Path("local"))
+            run.write_checkpoint_if_due()
     saved = list(Path("model").glob("checkpoint-*"))
     assert sorted(read_record(folder).steps // 6 for folder in saved) == [1, 2]
     for folder in saved:
@@ -618,7 +628,7 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
         patch("sentinel_market.submitter.pull._write_best", return_value=None),
         patch("sentinel_market.submitter.pull._write_subfolder", side_effect=OSError("The disk is full")),
     ):
-        assert sam.client.result(1, "small-disk").steps == 16
+        assert sam.client.job(1).result("small-disk").steps == 16
 
     def interrupt_checkpoint(folder: Path, *args: Any, **keywords: Any) -> None:
         if folder.name.startswith("checkpoint-"):
@@ -626,7 +636,7 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
         write_result(folder, *args, **keywords)
 
     with patch("sentinel_market.submitter.pull.write_result", interrupt_checkpoint), pytest.raises(KeyboardInterrupt):
-        sam.client.result(1, "stopped")
+        sam.client.job(1).result("stopped")
     assert read_record(Path("stopped")).steps == 16
     assert not list(Path("stopped").glob("checkpoint-*"))
 
@@ -643,26 +653,28 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     sam.market.start_verifier(sam.verifier)
     for party in (sam.worker, second):
         sam.market.start_worker(party)
-    reports = list(sam.client.follow(sam.post(quote), interval=0.5))
+    reports = list(sam.post(quote).follow(interval=0.5))
     assert reports[-1].step == 10
     assert reports[-1].notes == ()
-    record = sam.client.result(1, "model")
+    record = sam.client.job(1).result("model")
 
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
-    with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
+    with closing(LocalRun(replace(plan, spec=record.spec), Path("local"))) as run:
         list(run.train())
-        local = run.write_result(Path("local"))
+        local = run.write_result()
     assert record.end == local.end
     assert record.validation_loss == pytest.approx(local.validation_loss, abs=1e-5)
     assert (record.first_loss, record.last_loss) == pytest.approx((local.first_loss, local.last_loss), abs=1e-5)
-    assert sam.client.history(1).metrics == {at: pytest.approx(values, abs=1e-5) for at, values in run.metrics.items()}
+    assert sam.client.job(1).history().metrics == {
+        at: pytest.approx(values, abs=1e-5) for at, values in run.metrics.items()
+    }
     assert {name for name in local.files if record.files.get(name) != local.files[name]} <= {"README.md", "loss.csv"}
     sentinel("model", "verify", "model", "--chain")
 
     # This checkpoint was never uploaded.
     sentinel("job", "pull", "1", "earlier", "--record", "3")
-    assert f"| cost of the job | {sam.client.cost(1)} |" in Path("earlier/README.md").read_text()
-    assert f"It cost {sam.client.cost(1)}." in sentinel("job", "watch", "1")
+    assert f"| cost of the job | {sam.client.job(1).cost()} |" in Path("earlier/README.md").read_text()
+    assert f"It cost {sam.client.job(1).cost()}." in sentinel("job", "watch", "1")
     sentinel("model", "verify", "earlier", "--chain")
     assert read_record(Path("earlier")).steps == 4
     sentinel("job", "continue", "earlier", "--yes", "--out", "continued")
@@ -685,9 +697,9 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
 
     def train_locally(plan: LocalPlan, folder: str) -> Checkpoint:
         spec = replace(plan.spec, compute_class=cpu_class())
-        with closing(LocalRun(replace(plan, spec=spec), load_settings().runs_dir)) as run:
+        with closing(LocalRun(replace(plan, spec=spec), Path(folder))) as run:
             list(run.train())
-            run.write_result(Path(folder))
+            run.write_result()
         return read_state(folder)
 
     config = shutil.copytree(tiny_model(), Path("base")) / "config.json"
@@ -698,9 +710,11 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     quote = sam.client.quote("base", "a.txt", Options(**recipe, steps=6, round_steps=2, keep_history=True))
     sam.market.start_verifier(sam.verifier)
     sam.market.start_worker(sam.worker)
-    list(sam.client.follow(sam.post(quote), interval=0.5))
-    records = enumerate(sam.client.history(1).records, start=1)
-    stopped = sam.client.result(1, "stopped", record=next(number for number, record in records if any(record.cursors)))
+    list(sam.post(quote).follow(interval=0.5))
+    records = enumerate(sam.client.job(1).history().records, start=1)
+    stopped = sam.client.job(1).result(
+        "stopped", record=next(number for number, record in records if any(record.cursors))
+    )
     assert stopped.steps <= 4
 
     sentinel("job", "continue", "stopped", "--steps", str(10 - stopped.steps), "--yes", "--out", "extended")
@@ -711,6 +725,6 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     sentinel("job", "continue", "2", "--data", "b.txt", "--seq-len", "64", "--steps", "2", "--yes", "--out", "second")
     sentinel("model", "verify", "second", "--chain")
     stage = {"data": "b.txt", "seq_len": 64, "steps": 2}
-    local = train_locally(plan_continuation(sam.client.read_checkpoint("whole"), stage, load_settings()), "local")
+    local = train_locally(plan_continuation(sam.client.read_checkpoint("whole"), stage), "local")
     assert read_state("second").digest() == local.digest()
     assert local.step == 12

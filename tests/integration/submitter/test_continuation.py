@@ -32,7 +32,7 @@ class FirstJob:
     def __init__(self, sam: Submitter, version: int = PROTOCOL_VERSION) -> None:
         quote = sam.quote(Options(steps=10))
         self.sam, self.spec = sam, replace(quote.spec, version=version)
-        self.id = sam.client.history(sam.post(replace(quote, spec=self.spec))).job.id
+        self.id = sam.post(replace(quote, spec=self.spec)).history().job.id
         accept_job(self.id, [sam.verifier])
         self.lease = sam.worker.chain.market.claim_slot(self.id, 0, sam.worker.account)
         self._send(make_record(sam.market.job(self.id), self.lease, 0, work=()))
@@ -49,7 +49,7 @@ class FirstJob:
         return blobs
 
     def quote_next(self) -> Quote:
-        return self.sam.client.quote_continuation(self.sam.client.fetch_checkpoint(1))
+        return self.sam.client.quote_continuation(self.sam.client.job(1).fetch_checkpoint())
 
     def _send(self, record: Any) -> None:
         send_record(self.sam.market.job(self.id), record, [self.sam.verifier])
@@ -72,11 +72,11 @@ def test_a_repeated_command_finishes_the_copy_of_the_checkpoint_that_was_paid_fo
             verifier.setattr(CoordinatorClient, "_count_chunk", Mock())
             first.record(2)
         quote = first.quote_next()
-        assert sam.post(quote) == 2
+        assert sam.post(quote).number == 2
 
-    assert (quote.spec.start.steps, sam.client.history(2).spec.start.steps) == (6, 4)
+    assert (quote.spec.start.steps, sam.client.job(2).history().spec.start.steps) == (6, 4)
     assert len(quote.data) <= sum(transferred) < len(quote.data) + len(blobs[0]) // 10
-    assert list(sam.client.download_start(2)) == blobs
+    assert list(sam.client.job(2).download_start()) == blobs
 
 
 def test_a_job_whose_checkpoint_has_gone_since_the_quote_is_refunded(sam: Submitter) -> None:
@@ -104,8 +104,8 @@ def test_a_checkpoint_that_cannot_be_rebuilt_gives_way_to_the_newest_stored_one(
         caps = StorageCaps(max_unaccepted_job_bytes=first.spec.data.size)
         monkeypatch.setattr(CoordinatorClient, "get_caps", lambda _: caps)
 
-    spec = sam.client.history(sam.post(first.quote_next())).spec
+    spec = sam.post(first.quote_next()).history().spec
 
     assert (spec.version, spec.start.steps, spec.training.steps) == (PROTOCOL_VERSION, 4, 6)
-    assert list(sam.client.download_start(2)) == blobs
+    assert list(sam.client.job(2).download_start()) == blobs
     assert "has 6 steps, and its newest stored checkpoint has 4" in caplog.text

@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -37,6 +36,7 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.job_handle import raise_if_failed
 from sentinel_market.submitter.progress import JobProgress, PaceReader
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
@@ -308,9 +308,8 @@ def test_a_complete_job_whose_last_checkpoint_overflows_is_no_success(script: Sc
 
     script.publish(script.verifiers[1], message)
     script.history.refresh()
-    client = Mock(_histories={script.history.job.number: script.history})
     with pytest.raises(DivergedError, match=f"{steps} of {steps} steps"):
-        Client._finish(client, script.history.job, ())
+        raise_if_failed(script.market.chain, script.history.job, script.history, statuses=(), is_refunded=True)
 
 
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
@@ -322,7 +321,7 @@ def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob)
     script.history.refresh()
     assert not script.history.diverged
     assert script.history.failure == "its process keeps crashing"
-    assert describe_incidents(script.history) == []  # `Client.follow` raises the failure, so a note would repeat it.
+    assert describe_incidents(script.history) == []  # `JobHandle.follow` raises the failure, so a note would repeat it.
 
 
 def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: ModelSection, tmp_path: Path) -> None:

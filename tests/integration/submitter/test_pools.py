@@ -64,7 +64,7 @@ def read_pool(organizer: Submitter, number: int = 1) -> Pool:
 
 def fill(organizer: Submitter, quote: Quote) -> Party:
     """Open a quote's pool, and return the backer that has filled it."""
-    backer, pool = organizer.market.party(), read_pool(organizer, organizer.client.open_pool(quote))
+    backer, pool = organizer.market.party(), organizer.client.open_pool(quote).read()
     backer.cold_chain.pools.pledge(pool, pool.target)
     return backer
 
@@ -76,7 +76,7 @@ def words(text: str) -> str:
 def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_full(organizer: Submitter) -> None:
     Path("about.md").write_text("For everybody.\nWARNING: \x1b[2Jforged")
     quote = organizer.quote(Options(**OPEN, about="about.md"))
-    assert organizer.client.open_pool(quote) == organizer.client.open_pool(quote) == 1
+    assert organizer.client.open_pool(quote).number == organizer.client.open_pool(quote).number == 1
     pool, token = read_pool(organizer), organizer.market.chain.token
     assert (pool.target, organizer.wallet()) == (quote.budget, FUNDS)
     with as_backer(organizer) as account:
@@ -97,8 +97,8 @@ def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_ful
 
         organizer.market.net.advance_time(2 * DAY + POSTING_SECONDS)
         with Client() as client:
-            assert client.refund(1) == pool.target
-    assert organizer.client.open_pool(quote) == 2  # The first one has expired.
+            assert client.pool(1).refund() == pool.target
+    assert organizer.client.open_pool(quote).number == 2  # The first one has expired.
 
 
 def test_an_interrupted_pledge_is_paid_once_and_can_be_made_again_after_its_refund(organizer: Submitter) -> None:
@@ -149,7 +149,7 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
         ]:
             assert reason in words(sentinel("job", "pledge", number, amount, "--yes", code=2))
             with Client() as backer, pytest.raises(ConfigError, match=reason):
-                backer.pledge(int(number), amount)
+                backer.pool(int(number)).pledge(amount)
         assert chain.reader.w3.eth.get_transaction_count(account) == 0  # type: ignore[arg-type]
 
 
@@ -173,12 +173,12 @@ def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> Non
 def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Submitter) -> None:
     market, quote = organizer.market, organizer.quote(Options(**OPEN))
     backer, network_file = fill(organizer, quote), load_settings().network_file
-    assert organizer.post(quote) == organizer.post(quote) == 1
+    assert organizer.post(quote).number == organizer.post(quote).number == 1
     market.net.advance_time(market.chain.deployment.acceptance_period)
     with pytest.raises(JobRefusedError):
-        list(organizer.client.follow(1, interval=0.1))
-    assert organizer.post(quote) == 2
-    job = organizer.client.history(2).job
+        list(organizer.client.job(1).follow(interval=0.1))
+    assert organizer.post(quote).number == 2
+    job = organizer.client.job(2).history().job
     accept_job(job.id, [organizer.verifier])
     worker = organizer.worker
     worker.chain.market.claim_slot(job.id, 0, worker.account)
@@ -202,7 +202,7 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
     with market.connect(market.party()) as client, pytest.raises(RequestRefusedError):
         client.get_blob(job.id, quote.spec.data.digest, max_bytes=1 << 20)
     with as_backer(organizer), Client() as stranger, pytest.raises(ConfigError, match="who posted job 2"):
-        stranger.close_job(2)
+        stranger.job(2).close()
     with as_backer(organizer):
         for command in (("pull", "2", "model"), ("watch", "2", "--once"), ("continue", "2", "--dry-run")):
             assert "or its backers, can read it" in words(sentinel("job", *command, code=2))
@@ -214,9 +214,9 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
     market, quote = organizer.market, organizer.quote(Options(**OPEN, deadline_hours=24 * 20))
     organizer.client.open_pool(quote)
     with as_backer(organizer) as account, Client() as client:
-        assert "closes in" in client.close_if_stalled(1)  # There is no job to check yet.
+        assert "closes in" in client.pool(1).close_if_stalled()  # There is no job to check yet.
         sentinel("job", "pledge", "1", "5", "--yes")
-    job = organizer.client.history(organizer.post(quote)).job
+    job = organizer.post(quote).history().job
     accept_job(job.id, [organizer.verifier])
     organizer.worker.chain.market.claim_slot(job.id, 0, organizer.worker.account)
     with as_backer(organizer):
@@ -225,11 +225,11 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         close_round(job.id, [organizer.verifier], LeaseId(0, 1), 1)
         market.net.advance_time(STALL_SECONDS)
         with Client() as client:
-            assert "1 steps are noted" in client.close_if_stalled(1)
+            assert "1 steps are noted" in client.pool(1).close_if_stalled()
         market.net.advance_time(STALL_SECONDS)
         assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
         with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
-            client.refund(1)
+            client.pool(1).refund()
         market.net.advance_time(market.chain.deployment.grace_period)
         sentinel("job", "refund", "1")
     spent = market.job(job.id).spent(market.chain.deployment.coordinator_fee_bps)
@@ -241,16 +241,16 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
 def test_an_organizer_who_continues_at_its_own_cost_closes_the_pools_job(organizer: Submitter) -> None:
     quote = organizer.quote(Options(**OPEN))
     fill(organizer, quote)
-    job = organizer.client.history(organizer.post(quote)).job
+    job = organizer.post(quote).history().job
     accept_job(job.id, [organizer.verifier])
-    second = organizer.client.quote_continuation(organizer.client.fetch_checkpoint(1))
+    second = organizer.client.quote_continuation(organizer.client.job(1).fetch_checkpoint())
     assert "job 1 is closed" in words(str(second))
-    assert organizer.post(second) == 2
+    assert organizer.post(second).number == 2
     assert read_pool(organizer).state == "ended"
 
 
 def test_the_organizers_command_ends_when_the_pool_expires(organizer: Submitter) -> None:
-    reports = organizer.client.follow_pool(organizer.client.open_pool(organizer.quote(Options(**OPEN))), interval=0)
+    reports = organizer.client.open_pool(organizer.quote(Options(**OPEN))).follow(interval=0)
     assert next(reports).state == "funding"
     organizer.market.net.advance_time(2 * DAY)
     with pytest.raises(FatalError, match="closed without a job"):
@@ -278,7 +278,7 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
     with as_backer(organizer) as account:
         sentinel("job", "pledge", "1", format_amount(quote.budget // 4), "--yes")
     other = fill(organizer, quote)
-    job = organizer.client.history(organizer.client.post(quote)).job
+    job = organizer.client.post(quote).history().job
     organizer.client.close()
     shutil.rmtree(config)
     market.wait_for_end(job.id)
@@ -294,7 +294,7 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
         assert refunds + market.job(job.id).spent(market.chain.deployment.coordinator_fee_bps) == quote.budget
 
         with Client() as client:
-            earlier = client.fetch_checkpoint(1)
+            earlier = client.job(1).fetch_checkpoint()
             long_pool = OPEN | {"crowdfund": f"{KEEP_RESULT_SECONDS // DAY}d"}
             with pytest.raises(ConfigError, match="would be deleted"):
                 client.quote_continuation(earlier, dry_run=True, steps=2, **long_pool)
@@ -302,7 +302,7 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
             with pytest.raises(ConfigError, match="would be deleted"):
                 client.open_pool(too_long)
             second = client.quote_continuation(earlier, steps=2, **OPEN)
-            assert client.pledge(client.open_pool(second), "5") == second.budget
-            assert client.open_pool(too_long) == 2  # A repeated command finds its pool, however late it is.
-            list(client.follow(client.post(second), interval=0.5))
-            assert client.result(2, "second").end.steps == 6
+            assert client.open_pool(second).pledge("5") == second.budget
+            assert client.open_pool(too_long).number == 2  # A repeated command finds its pool, however late it is.
+            list(client.post(second).follow(interval=0.5))
+            assert client.job(2).result("second").end.steps == 6

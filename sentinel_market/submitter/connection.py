@@ -1,0 +1,101 @@
+"""What a `Client` shares with its handles: the chain, the coordinator, the key and the local copies of jobs."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from functools import cached_property
+from getpass import getpass
+
+from sentinel_market.network.chain import submitter
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.keys.keystore import Identity, Keystore
+from sentinel_market.network.manifest import network_in_use
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.submitter.answering_folder import AnsweringFolder
+from sentinel_market.submitter.store import JobStore
+from sentinel_market.utils.errors import (
+    ConfigError,
+)
+from sentinel_market.utils.settings import Settings
+
+
+class Connection:
+    """One identity's access to a network. Each part opens on first use, so a quote needs no password.
+
+    Attributes:
+        moved_folder: A GRPO job's answering folder from another machine, whose key replaces the identity.
+        store: This machine's copies of job files and data.
+        awaiting_refund: The ids of the jobs that `Client.post` has closed, and whose refunds were not due yet.
+    """
+
+    def __init__(self, key_name: str, settings: Settings, moved_folder: AnsweringFolder | None) -> None:
+        self.settings = settings
+        self.moved_folder = moved_folder
+        self.store = moved_folder or JobStore(settings.data_dir)
+        self.awaiting_refund: set[str] = set()
+        self._key_name = key_name
+        self._posters: dict[str, str] = {}
+        self._cleanup = ExitStack()
+
+    def close(self) -> None:
+        """Close the connections, and forget the decrypted key. The next use opens them again."""
+        self._cleanup.close()
+        for cached_name in ("chain", "coordinator", "identity", "sender", "_key"):
+            vars(self).pop(cached_name, None)
+
+    @cached_property
+    def chain(self) -> ChainClient:
+        """A read-only client of the chain."""
+        chain = ChainClient.connect(network_in_use(self.settings))
+        return self._cleanup.enter_context(closing(chain))
+
+    @cached_property
+    def coordinator(self) -> CoordinatorClient:
+        """A client of the coordinator. It signs its requests, so its first use unlocks the key."""
+        key = self.moved_folder.read_key() if self.moved_folder else self._key
+        return self._cleanup.enter_context(connect_coordinator(self.chain, key))
+
+    @cached_property
+    def identity(self) -> Identity:
+        """The identity that pays. Raises UserError if there is none, or if there are several."""
+        keystore = Keystore(self.settings.keys_dir)
+        name = self._key_name or choose_submitter(keystore)
+        if not self._key_name and not keystore.has(name):
+            raise ConfigError(
+                f"there is no key in {self.settings.home}; create one with `sentinel key new NAME`, or set "
+                "SENTINEL_HOME to the home with the key that has posted or backed the job"
+            )
+        return keystore.get(name)
+
+    @cached_property
+    def sender(self) -> ChainClient:
+        """A client of the chain that signs and sends transactions with the cold key."""
+        sender = ChainClient.connect(self.chain.network, key=self._key, journal_dir=self.settings.journal_dir)
+        return self._cleanup.enter_context(closing(sender))
+
+    @cached_property
+    def _key(self) -> SigningKey:
+        """The decrypted cold key of the paying account. The first use may ask for the password."""
+        name = self.identity.name
+        password = self.settings.password.read()
+        if password is None:
+            password = getpass(f"Password of {name}: ")
+        return Keystore(self.settings.keys_dir).open_cold(name, password)
+
+    def is_own(self, job: Job) -> bool:
+        """Return whether this identity has posted a job, as its submitter or as an organizer."""
+        if job.id not in self._posters:
+            self._posters[job.id] = submitter.find_poster(self.chain, job)
+        return self.moved_folder is None and self._posters[job.id] == self.identity.account
+
+    def collect_due_refunds(self) -> None:
+        """Collect the refund of each job in `awaiting_refund` that is over."""
+        for job_id in list(self.awaiting_refund):
+            job = self.chain.market.get_job(job_id)
+            if job.is_over:
+                submitter.collect_refund(self.sender, job)
+                self.awaiting_refund.remove(job_id)

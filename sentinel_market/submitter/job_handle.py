@@ -1,0 +1,439 @@
+"""`JobHandle`, which follows one job on a network and collects its result."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+from sentinel_market.network.chain import submitter
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.stalls import BlockClock, StallWatch
+from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.network.transport.progress import show_transfer
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.submitter import transfers
+from sentinel_market.submitter.answering_folder import AnsweringFolder
+from sentinel_market.submitter.connection import Connection
+from sentinel_market.submitter.cost import Cost, read_cost
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.progress import (
+    JobProgress,
+    PaceReader,
+    SampleReader,
+    awaits_last_loss,
+    describe_refusals,
+    find_absent_verifiers,
+    is_refused,
+    read_progress,
+)
+from sentinel_market.submitter.pull import download_checkpoint, pull_result
+from sentinel_market.submitter.quoting.quote import EarlierJob
+from sentinel_market.submitter.tokenizer import fetch_sources
+from sentinel_market.train.output.curve import CurvePoint, read_curves
+from sentinel_market.train.output.record import RunRecord, RunSources
+from sentinel_market.train.planning.continuation import require_unchanged_base
+from sentinel_market.utils.errors import (
+    ConfigError,
+    CoordinatorUnavailableError,
+    DivergedError,
+    FatalError,
+    RecoverableError,
+    UserError,
+)
+from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.text import short_address
+
+log = logging.getLogger(__name__)
+UNKNOWN_TEMPLATE: Final = (
+    "This machine does not know the job's chat template and system message. "
+    "To keep them, pass the chat_template.jinja of its result with --chat-template."
+)
+
+_CHECK_FILES_SECONDS: Final = 10
+_FOLLOW_RETRY_SECONDS: Final = 10
+"""`follow` retries a read of the chain only this long, because the screen shows stale progress meanwhile."""
+
+
+class JobRefusedError(ConfigError):
+    """The verifiers have refused a job, or did not answer in time. The message gives their reasons."""
+
+
+class JobHandle:
+    """A job on a network. Get it from `Client.post` or `Client.job`, and use it while the client is open.
+
+    Only the job's parties can read its progress and its model. Any other identity gets a `ConfigError`.
+
+    Attributes:
+        number: The number of the job, which `Client.job` and the `sentinel job` commands take.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        number: int,
+        *,
+        code: dict[str, Any] | None = None,
+        start_blobs: Sequence[Blob] = (),
+    ) -> None:
+        self.number = number
+        self._connection = connection
+        self._store = connection.store
+        # Only the process that has posted the job has its Python objects and the checkpoint from which it starts.
+        self._posted_code = code or {}
+        self._start_blobs = start_blobs
+        self._history: JobHistory | None = None
+        self._shard_upload: transfers.ShardUpload | None = None
+
+    def __repr__(self) -> str:
+        return f"JobHandle(number={self.number})"
+
+    def follow(self, interval: float = 2.0, **code: Any) -> Iterator[JobProgress]:
+        """Report the job's progress until it has ended, and then collect the refund of its unspent budget.
+
+        While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
+        stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
+
+        A GRPO job trains only during this loop, which runs its rewards and tools in the calling thread between two
+        reports. So keep the loop's body quick. If another process answers the job, this one only watches.
+
+        Args:
+            interval: The seconds between two reports.
+            **code: A GRPO job's `rewards`, `environment_factory` and `tools`. They are needed if their files have
+                moved, or if another client was given them as Python objects.
+
+        Yields:
+            The progress, whether or not it has changed.
+
+        Raises:
+            ConfigError: There is no such job, or the identity is not one of its parties.
+            JobRefusedError: The verifiers did not accept the job.
+            RewardError: The code has failed, and the job is suspended until you follow it with corrected code.
+            DivergedError: Training gave NaN or Inf.
+            FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
+        """
+        code = self._posted_code | code
+        serve: Callable[[float], object] | None = None
+        with ExitStack() as cleanup:
+
+            def pause(seconds: float, job: Job, spec: JobSpec | None) -> None:
+                nonlocal serve
+                if serve is None and spec and spec.answering_key:
+                    folder = self._connection.moved_folder or AnsweringFolder(
+                        self._store.answering_folder(spec.answering_key)
+                    )
+                    serve = folder.start_answering(self._connection.chain, job, spec, code=code, cleanup=cleanup)
+                if serve:
+                    serve(interval)  # A slow report must not shorten the time for answers.
+                else:
+                    time.sleep(seconds)
+
+            yield from self._follow(interval, pause)
+
+    def wait_for_acceptance(self) -> None:
+        """Wait until the verifiers have accepted the job, and its data is uploaded. Raises the errors of `follow`."""
+
+        def pause(seconds: float, _job: Job, _spec: JobSpec | None) -> None:
+            time.sleep(seconds)
+
+        for _ in self._follow(self._connection.chain.network.poll_seconds, pause):
+            is_accepted = self._history is not None and self._history.job.is_accepted
+            if is_accepted and not self.is_uploading():
+                return
+
+    def result(
+        self,
+        folder: str | Path,
+        *,
+        merge: bool = False,
+        record: int | None = None,
+        base: Path | None = None,
+        chat: bool = False,
+        chat_template: str = "",
+    ) -> RunRecord:
+        """Write the job's newest checkpoint to a folder that `transformers` and `peft` load, even while it runs.
+
+        Args:
+            folder: A new or empty folder.
+            merge: Write the full model instead of an adapter.
+            record: Take the checkpoint of the round record with this number, counted from 1.
+            base: A copy of the base model, if that is a folder which has moved or is on another machine.
+            chat: Whether the data were chats. The machine that posted the job knows that already.
+            chat_template: The job's `--chat-template`, or the path of the `chat_template.jinja` in an earlier result.
+
+        Returns:
+            The folder's `run.json`, with the losses and any warnings.
+
+        Raises:
+            ConfigError: There is no such checkpoint, the base model is missing, or the folder cannot be written.
+            CoordinatorUnavailableError: The coordinator does not answer, or lacks the checkpoint.
+        """
+        history = self.history()
+        source = self._read_source(history)
+        if not (source.data or chat_template or history.spec.tokenizer):
+            log.warning(UNKNOWN_TEMPLATE)
+        model = str(base.resolve()) if base else source.model
+        source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
+        return pull_result(
+            history,
+            expand_path(folder),
+            source=source,
+            merge=merge,
+            record=record,
+            chat_template=chat_template,
+            rollouts=self._store.rollouts_folder(history.job.id),
+        )
+
+    def close(self) -> Job:
+        """Stop the job, and collect the refund. Finished work is still paid.
+
+        Returns:
+            The job as the chain shows it. If it is not `refunded`, it awaits a last record: call this again later.
+
+        Raises:
+            ConfigError: There is no such job, or another account has posted it.
+        """
+        job = submitter.get_job(self._connection.chain, self.number)
+        submitter.require_poster(self._connection.chain, job, self._connection.identity)
+        return submitter.close_and_refund(self._connection.sender, job)
+
+    def history(self) -> JobHistory:
+        """Read the job's history: its records, losses, refused steps and slashes.
+
+        Returns:
+            The job's history. Later calls refresh and return the same object.
+
+        Raises:
+            ConfigError: There is no such job, or the identity is not one of its parties.
+        """
+        history = self._history
+        # A client that was closed has new connections, which the old history cannot use.
+        if history is None or history.chain is not self._connection.chain:
+            job = submitter.get_job(self._connection.chain, self.number)
+            history = JobHistory(self._connection.chain, self._connection.coordinator, job.id, self._read_spec(job))
+            self._history = history
+        try:
+            history.refresh()
+        except RecoverableError as error:
+            self._raise_if_stranger(error, history.job)
+            raise
+        return history
+
+    def read_curves(self) -> dict[CurvePoint, float]:
+        """Return the job's logged metrics so far, by the name of the curve and the step."""
+        history = self.history()
+        return read_curves(history.spec, history.metrics, history.validation)
+
+    def cost(self) -> Cost:
+        """Return what the chain has paid for the job so far, split into workers, verifiers, gas and fees."""
+        return read_cost(self.history())
+
+    def fetch_checkpoint(self) -> EarlierJob:
+        """Find the job's newest checkpoint. The job may be of an earlier protocol.
+
+        A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
+        The job that continues from it avoids verifiers that are gone. Posting it closes this job, if it is yours.
+
+        Returns:
+            The input of `Client.quote_continuation`.
+
+        Raises:
+            ConfigError: The coordinator has deleted the job's data, and this machine does not know its source. Or the
+                base model's folder has changed.
+        """
+        history = self.history()
+        spec = history.spec
+        job = history.job
+        source = self._read_source(history)
+        require_unchanged_base(spec.model, source)
+        start, blobs = transfers.fetch_start(history)
+        data = self._store.read(spec.data.digest)
+        if not data:
+            with show_transfer(self._connection.coordinator, "Downloading the data", spec.data.size):
+                blob = self._connection.coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size)
+            data = bytes(blob or b"")
+        if not data and not source.data:
+            raise ConfigError(
+                f"the coordinator no longer has the data of job {self.number}; continue from its result folder"
+            )
+        statuses = self._connection.coordinator.get_statuses(job.id)
+        absent = find_absent_verifiers(job, statuses, contact_seconds=self._connection.chain.network.contact_seconds)
+        return EarlierJob(
+            spec=spec,
+            source=source,
+            data=data or None,
+            reward_data=self._store.read(spec.data.reward_digest),
+            start=start,
+            blobs=blobs,
+            job=job,
+            allowed_workers=job.terms.allowed_workers,
+            poster=submitter.find_poster(self._connection.chain, job),
+            absent=absent,
+        )
+
+    def download_start(self) -> Iterator[Blob]:
+        """Yield the checkpoint from which the job starts, if any: the blob of each stage, and then the manifest."""
+        history = self.history()
+        if history.spec.start.checkpoint:
+            yield from download_checkpoint(history, 0)
+
+    def answering_folder(self) -> Path | None:
+        """Return the folder with which any machine can answer a GRPO job that was posted here, or else None."""
+        spec = self._read_spec(submitter.get_job(self._connection.chain, self.number))
+        if spec is None or not spec.answering_key:
+            return None
+        return self._store.answering_folder(spec.answering_key)
+
+    def is_uploading(self) -> bool:
+        """Return whether `follow` has begun to upload the shards of the job's data, and has not finished."""
+        return self._shard_upload is not None and not self._shard_upload.is_complete
+
+    def _follow(self, interval: float, pause: Callable[[float, Job, JobSpec | None], None]) -> Iterator[JobProgress]:
+        """Run the loop of `follow`, which calls `pause` between two reports."""
+        chain = self._connection.chain
+        job = submitter.get_job(chain, self.number)
+        progress = JobProgress(steps=job.terms.steps)
+        statuses: tuple[SeenStatus, ...] = ()
+        spec = self._read_spec(job)
+        watch = StallWatch(job, BlockClock(chain.network), record_times=chain.market.list_record_times(job))
+        pace = PaceReader()
+        samples = SampleReader(self._store.read, self._store.rollouts_folder(job.id))
+        next_file_check = time.monotonic()
+        while True:
+            next_report = time.monotonic() + interval
+            try:
+                with chain.waiting_at_most(_FOLLOW_RETRY_SECONDS):
+                    if time.monotonic() >= next_file_check:
+                        job = chain.market.get_job(job.id)
+                        self._restore_files(job)
+                        self._connection.collect_due_refunds()
+                        next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
+                    # Read the statuses before the chain, so that no status is newer than the job's state.
+                    statuses = self._connection.coordinator.get_statuses(job.id)
+                    history = self.history()
+                job = history.job
+                spec = history.spec
+                self._upload_shards(job, spec, seconds=interval)
+                progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
+                progress = replace(progress, sample=samples.read(history))
+                progress = replace(progress, **dict(pace.read(history, progress)))
+                if is_refused(job, statuses) and self._connection.is_own(job):
+                    job = self.close()
+                    progress = replace(progress, wait=None)
+                is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
+            except RecoverableError as error:
+                self._raise_if_stranger(error, job)
+                wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
+                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
+                is_loss_pending = False
+            yield progress
+            if job.is_over and not is_loss_pending:
+                break
+            pause(max(0.0, next_report - time.monotonic()), job, spec)
+        self._finish(job, statuses)
+
+    def _raise_if_stranger(self, error: RecoverableError, job: Job) -> None:
+        """Raise ConfigError if the cause of an error is that this identity has no role in the job."""
+        is_forbidden = isinstance(error, RequestRefusedError) and error.status == HTTPStatus.FORBIDDEN
+        if is_forbidden and not self._connection.is_own(job):
+            raise ConfigError(
+                f"only the parties of job {job.number}, such as its submitter or its backers, can read it; "
+                f"name one with --key, or see `sentinel job show {job.number}`"
+            ) from None
+
+    def _restore_files(self, job: Job) -> None:
+        """Upload the job's files again if the coordinator has lost them."""
+        job_file = self._store.read(job.terms.job_file)
+        if job.has_ended or job_file is None:
+            return
+        coordinator = self._connection.coordinator
+        spec = JobSpec.from_bytes(job_file)
+        if coordinator.has_blob(job.id, spec.data.digest) and coordinator.get_job_file(job) is not None:
+            return
+        blobs = list(self._start_blobs)
+        # The first record only accepts the job. From the second record on, the verifiers have a checkpoint.
+        needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1
+        if needs_start_checkpoint and not blobs and not coordinator.has_blob(job.id, spec.start.checkpoint):
+            # Only the process that posted the job has that checkpoint. Do not upload the job file without it, because
+            # verifiers begin as soon as they see the job file.
+            raise CoordinatorUnavailableError(
+                f"the upload of job {job.number} is not complete; run the command that posted it again"
+            )
+        data = self._store.read(spec.data.digest)
+        if data:
+            blobs = [data, *self._store.read_tokenizer(spec), *blobs]
+        log.warning("Job %d: the coordinator lacks the job's files. Uploading them again.", job.number)
+        transfers.upload_files(coordinator, job.id, blobs, job_file=job_file)
+
+    def _upload_shards(self, job: Job, spec: JobSpec, *, seconds: float) -> None:
+        """Spend some seconds on the upload of the job's shards, if it has any and was posted on this machine."""
+        if spec.data.shards and self._shard_upload is None:
+            data = self._store.read(spec.data.digest)
+            if data:
+                self._shard_upload = transfers.ShardUpload(spec, data)
+        if self._shard_upload is not None and self._connection.is_own(job):
+            self._shard_upload.advance(
+                self._connection.coordinator, self._connection.chain.market, job, seconds=seconds
+            )
+
+    def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
+        """Take back the rest of the budget, and raise an error with the cause if the job has failed."""
+        is_refunded = self._connection.is_own(job)
+        if is_refunded:
+            try:
+                submitter.collect_refund(self._connection.sender, job)
+                self._connection.collect_due_refunds()
+            except (RecoverableError, UserError) as error:  # The model matters more than the refund, which can wait.
+                log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
+                is_refunded = False
+        raise_if_failed(self._connection.chain, job, self._history, statuses=statuses, is_refunded=is_refunded)
+
+    def _read_spec(self, job: Job) -> JobSpec | None:
+        job_file = self._store.read(job.terms.job_file)
+        return None if job_file is None else JobSpec.from_bytes(job_file)
+
+    def _read_source(self, history: JobHistory) -> RunSources:
+        return self._store.read_source(history.spec.train_spec) or fetch_sources(history, self._store.folder)
+
+
+def raise_if_failed(
+    chain: ChainClient, job: Job, history: JobHistory | None, *, statuses: Sequence[SeenStatus], is_refunded: bool
+) -> None:
+    """Raise an error with the cause and the way out, unless a job that is over has succeeded."""
+    ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
+    if history and history.diverged:
+        raise DivergedError(
+            f"{ended}, because training diverged to NaN or Inf; start again with a lower --learning-rate, or with "
+            "--audit all if a worker was slashed"
+        )
+    if job.recorded_steps == job.terms.steps:
+        return
+    if job.lacks_verifiers:
+        admitted = chain.registry.list_verifiers()
+        removed = " and ".join(short_address(account) for account in job.terms.verifiers if account not in admitted)
+        raise FatalError(
+            f"{ended}, because the network's owner removed its verifier {removed}; to resume with another, run "
+            f"`sentinel job continue {job.number}`"
+        )
+    if not job.is_accepted:
+        refund = ". The whole budget is refunded" if is_refunded else ""
+        raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
+    if history and history.failure:
+        raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
+    if any(seen.status.state == "suspended" for seen in statuses):
+        raise FatalError(
+            f"{ended}, while it waited for its data or its rewards; resume any recorded steps with "
+            "`sentinel job continue`, and keep that command running"
+        )
+    if job.closes_for_lack_of_workers:
+        raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
+    cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
+    raise FatalError(f"{ended}, because it {cause}")
