@@ -12,7 +12,7 @@ import click
 
 from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
-from sentinel_market.utils.settings import SETTINGS, hide_password
+from sentinel_market.utils.settings import VARIABLE_HELP, hide_password
 from sentinel_market.utils.startup import speed_up_imports, with_deterministic_settings
 from sentinel_market.utils.version import VERSION_TEXT
 
@@ -36,13 +36,13 @@ SECTIONS: Final[dict[str, CommandTable]] = {
     "Money and keys": {
         "status": ("sentinel_market.cli.status:status", "Show your money, stake, programs and jobs."),
         "send": ("sentinel_market.cli.send:send", "Send money to another address."),
-        "stake": ("sentinel_market.cli.stake:stake", "Deposit and unbond stake, and withdraw pay."),
+        "stake": ("sentinel_market.cli.stake:stake", "Add and unbond stake, and withdraw pay."),
         "key": ("sentinel_market.cli.key:key", "Create, list and rotate keys."),
     },
     "Operate a network": {
         "network": (
             "sentinel_market.cli.network:network",
-            "Start and inspect a network, admit verifiers, or get test money.",
+            "Start and inspect a network, admit verifiers, or get test tokens.",
         ),
         "case": ("sentinel_market.cli.case:case", "List violation reports, and replay their evidence."),
     },
@@ -88,7 +88,7 @@ class LazyGroup(click.Group):
         with formatter.section("Exit codes"):
             formatter.write_dl([(str(code), text) for code, text in EXIT_CODES.items()])
         with formatter.section("Settings (environment)"):
-            formatter.write_dl([(item.name, f"{item.meaning} (default: {item.default})") for item in SETTINGS])
+            formatter.write_dl(list(VARIABLE_HELP.items()))
 
     def main(self, args: Sequence[str] | None = None, prog_name: str | None = None, **_: Any) -> NoReturn:  # type: ignore[override]
         """Run and exit; every error becomes a message and a documented code."""

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import read_variables
 
 MAX_LOG_BYTES: Final = 10_000_000
 
@@ -31,9 +31,7 @@ class _JsonFormatter(logging.Formatter):
 
 def start_logging() -> None:
     """Log to the standard error, unless the process logs somewhere already. Raises ConfigError."""
-    log_format = os.environ.get("SENTINEL_LOG_FORMAT") or "text"
-    if log_format not in ("text", "json"):
-        raise ConfigError(f"SENTINEL_LOG_FORMAT is {log_format!r}; set it to text or json")
+    log_format = read_variables().log_format
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%Y-%m-%d %H:%M:%S")
     logging.raiseExceptions = False  # A log on a full disk only loses lines.
     root = logging.getLogger()

@@ -1,6 +1,6 @@
 """The settings of this machine, which come from `SENTINEL_*` environment variables.
 
-`SETTINGS` is both the documentation and the list of allowed names, so no setting can lack its documentation.
+`Variables` declares, validates and documents them. `load_settings` turns them into the `Settings` of one home.
 """
 
 from __future__ import annotations
@@ -8,60 +8,106 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Any, Final, Literal, Self
+
+from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, field_validator
+from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import decode_text
 
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Setting:
-    """The documentation of one environment variable. `default` is a text for people, and is never parsed."""
-
-    name: str
-    default: str
-    meaning: str
-
-
-SETTINGS: Final[tuple[Setting, ...]] = (
-    Setting(name="SENTINEL_HOME", default="~/.sentinel", meaning="folder of keys, journal and network file"),
-    Setting(
-        name="SENTINEL_NETWORK",
-        default="<home>/network.json",
-        meaning="network file: RPC, chain id, contract addresses, coordinator",
-    ),
-    Setting(
-        name="SENTINEL_RPC",
-        default="from the network file",
-        meaning="RPC endpoints of the chain, separated by commas; the first that answers is used",
-    ),
-    Setting(name="SENTINEL_COORDINATOR", default="from the network file", meaning="URL of the coordinator"),
-    Setting(name="SENTINEL_PASSWORD", default="asked for", meaning="password of the keystores"),
-    Setting(name="SENTINEL_PASSWORD_FILE", default="<home>/password", meaning="file whose first line is the password"),
-    Setting(
-        name="SENTINEL_CONFIRMATIONS",
-        default="from the network file",
-        meaning="blocks a transaction must be deep before it counts (0: its own block is enough)",
-    ),
-    Setting(
-        name="SENTINEL_MAX_GAS_PRICE",
-        default="100",
-        meaning="highest gas price in gwei, above which no transaction is sent and no fee is raised",
-    ),
-    Setting(name="SENTINEL_LOG_FORMAT", default="text", meaning="json makes the programs log one object a line"),
-    Setting(name="SENTINEL_DATABASE", default="none", meaning="a coordinator's --database, which may hold a password"),
-    Setting(name="SENTINEL_BLOBS", default="none", meaning="a coordinator's --blobs"),
-    Setting(name="SENTINEL_DEBUG", default="0", meaning="1 shows the traceback of a user error"),
-)
 _PASSWORD_FILE_NAME: Final = "password"
-_MAX_CONFIRMATIONS: Final = 10_000
 _DEFAULT_MAX_GAS_PRICE: Final = 100.0
 _hidden: dict[str, str] = {}
 """The variables that `hide_password` has taken out of the environment."""
+_SECRET_VARIABLES: Final = ("SENTINEL_PASSWORD", "SENTINEL_RPC", "SENTINEL_COORDINATOR", "SENTINEL_DATABASE")
+"""No error shows the values of these, because a URL may contain a password or an API key."""
+
+
+def _variable_name(field_name: str) -> str:
+    return f"SENTINEL_{field_name.upper()}"
+
+
+def _make_absolute(path: Path) -> Path:
+    return expand_path(path).absolute()
+
+
+def _require_http(url: str) -> str:
+    if not re.match("https?://.", url):
+        raise ValueError(f"{host_of(url)!r} does not start with http:// or https://")
+    return url
+
+
+_AbsolutePath = Annotated[Path, AfterValidator(_make_absolute)]
+_Url = Annotated[str, AfterValidator(_require_http)]
+
+
+class Variables(BaseSettings):
+    """The `SENTINEL_*` environment variables. Use `read_variables`, whose errors are safe to show."""
+
+    model_config = SettingsConfigDict(alias_generator=_variable_name, case_sensitive=True, env_ignore_empty=True)
+
+    home: _AbsolutePath = Field(
+        Path("~/.sentinel"), description="folder of keys, journal and network file (default: ~/.sentinel)"
+    )
+    network: _AbsolutePath | None = Field(
+        None,
+        description="network file, which names the chain and the coordinator (default: SENTINEL_HOME/network.json)",
+    )
+    rpc: Annotated[tuple[_Url, ...], NoDecode] = Field(
+        (), repr=False, description="the chain's RPC URLs, with commas, tried in order (default: from the network file)"
+    )
+    coordinator: _Url | None = Field(
+        None, repr=False, description="URL of the coordinator (default: from the network file)"
+    )
+    password: str | None = Field(None, repr=False, description="password of the keystores (default: asked for)")
+    password_file: _AbsolutePath | None = Field(
+        None, description="file whose first line is the password (default: SENTINEL_HOME/password)"
+    )
+    confirmations: int | None = Field(
+        None,
+        ge=0,
+        le=10_000,
+        description="blocks that must follow a transaction before it counts (default: from the network file)",
+    )
+    max_gas_price: float = Field(
+        _DEFAULT_MAX_GAS_PRICE,
+        ge=0,
+        lt=10**9,
+        description="gas price in gwei above which no transaction is sent and no fee is raised (default: 100)",
+    )
+    log_format: Literal["text", "json"] = Field("text", description="json makes the programs log one object a line")
+    database: str | None = Field(None, repr=False, description="a coordinator's --database, which may hold a password")
+    blobs: str | None = Field(None, description="a coordinator's --blobs")
+    debug: bool = Field(False, description="1 shows the traceback of a user error")
+
+    @field_validator("home")
+    @classmethod
+    def _require_folder(cls, home: Path) -> Path:
+        if home.exists() and not home.is_dir():
+            raise ValueError("it is not a folder")
+        return home
+
+    @field_validator("rpc", mode="before")
+    @classmethod
+    def _split_urls(cls, urls: object) -> object:
+        if isinstance(urls, str):
+            return [url.strip() for url in urls.split(",") if url.strip()]
+        return urls
+
+    @field_validator("password_file")
+    @classmethod
+    def _require_one_password(cls, file: Path | None, info: ValidationInfo) -> Path | None:
+        if file is not None and info.data.get("password") is not None:
+            raise ValueError("SENTINEL_PASSWORD is set too, so unset one of them")
+        return file
+
+
+VARIABLE_HELP: Final = {_variable_name(name): str(info.description) for name, info in Variables.model_fields.items()}
+"""The line of help for each variable, by its name."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -101,7 +147,7 @@ class PasswordSource:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Settings:
-    """The validated environment variables. See `load_settings`.
+    """A home folder, with its network and its password. `load_settings` reads them from the environment.
 
     Attributes:
         home: The folder with the keys, the transaction journals and, by default, the network file.
@@ -122,6 +168,12 @@ class Settings:
     password: PasswordSource = PasswordSource()
     debug: bool = False
 
+    @classmethod
+    def from_home(cls, home: Path) -> Self:
+        """Return the default settings of a home folder, whatever the environment says."""
+        password = PasswordSource(default_file=home / _PASSWORD_FILE_NAME)
+        return cls(home=home, network_file=home / "network.json", password=password)
+
     @property
     def max_gas_wei(self) -> int:
         """`max_gas_price` in wei."""
@@ -131,11 +183,6 @@ class Settings:
     def data_dir(self) -> Path:
         """The folder with copies of tokenized data and of job files."""
         return self.home / "jobs"
-
-    @property
-    def runs_dir(self) -> Path:
-        """The folder with the checkpoints of unfinished local runs."""
-        return self.home / "runs"
 
     @property
     def keys_dir(self) -> Path:
@@ -174,75 +221,55 @@ def environment_without_settings() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
 
 
-def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
-    """Read the settings from `environ`, or from the process's environment.
+def load_settings() -> Settings:
+    """Read the settings from the environment. Raises the ConfigError of `read_variables`."""
+    variables = read_variables()
+    defaults = Settings.from_home(variables.home)
+    return Settings(
+        home=variables.home,
+        network_file=variables.network or defaults.network_file,
+        rpc=variables.rpc,
+        coordinator=variables.coordinator,
+        confirmations=variables.confirmations,
+        max_gas_price=variables.max_gas_price,
+        password=replace(defaults.password, value=variables.password, file=variables.password_file),
+        debug=variables.debug,
+    )
+
+
+def read_variables() -> Variables:
+    """Read and validate the environment variables.
 
     Raises:
         ConfigError: A variable is unknown or has a wrong value. The message lists all such variables.
     """
-    if environ is None:
-        environ = {**_hidden, **os.environ}
-    problems = list(_find_problems(environ))
+    problems = []
+    for name in sorted(os.environ):  # pydantic-settings would ignore a misspelt name.
+        if name.startswith("SENTINEL_") and name not in VARIABLE_HELP:
+            problems.append(f"{name} is not one of the settings {', '.join(VARIABLE_HELP)}")
+
+    # The password may be hidden. Unlike the other variables, it also counts when it is empty.
+    password = os.environ.get("SENTINEL_PASSWORD", _hidden.get("SENTINEL_PASSWORD"))
+    overrides: dict[str, Any] = {"SENTINEL_PASSWORD": password}
+    try:
+        variables = Variables(**overrides)
+    except ValidationError as error:
+        problems += _describe_problems(error)
     if problems:
         raise ConfigError("; ".join(problems))
-    home = _read_home(environ)
-    confirmations = environ.get("SENTINEL_CONFIRMATIONS")
-    return Settings(
-        home=home,
-        network_file=_read_path(environ, "SENTINEL_NETWORK") or home / "network.json",
-        rpc=_read_rpc_urls(environ),
-        coordinator=environ.get("SENTINEL_COORDINATOR") or None,
-        confirmations=int(confirmations) if confirmations else None,
-        max_gas_price=float(environ.get("SENTINEL_MAX_GAS_PRICE") or _DEFAULT_MAX_GAS_PRICE),
-        password=PasswordSource(
-            value=environ.get("SENTINEL_PASSWORD"),
-            file=_read_path(environ, "SENTINEL_PASSWORD_FILE"),
-            default_file=home / _PASSWORD_FILE_NAME,
-        ),
-        debug=environ.get("SENTINEL_DEBUG") == "1",
-    )
+    return variables
 
 
-def _find_problems(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield a sentence for each wrong variable. No sentence shows a password or an API key."""
-    known = sorted(setting.name for setting in SETTINGS)
-    for name in sorted(environ):
-        if name.startswith("SENTINEL_") and name not in known:
-            yield f"{name} is not a setting; known: {', '.join(known)}"
-    home = _read_home(environ)
-    if home.exists() and not home.is_dir():
-        yield f"SENTINEL_HOME={home} is not a folder"
-    for url in _read_rpc_urls(environ):
-        if not _is_url(url):
-            yield f"SENTINEL_RPC: {host_of(url)!r} does not start with http:// or https://"
-    coordinator = environ.get("SENTINEL_COORDINATOR")
-    if coordinator and not _is_url(coordinator):
-        yield f"SENTINEL_COORDINATOR={coordinator!r} does not start with http:// or https://"
-    confirmations = environ.get("SENTINEL_CONFIRMATIONS") or "0"
-    if not re.fullmatch("[0-9]+", confirmations) or int(confirmations) > _MAX_CONFIRMATIONS:
-        yield f"SENTINEL_CONFIRMATIONS={confirmations!r} must be a whole number from 0 to {_MAX_CONFIRMATIONS}"
-    gas_price = environ.get("SENTINEL_MAX_GAS_PRICE")
-    if gas_price and not re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", gas_price):
-        yield f"SENTINEL_MAX_GAS_PRICE={gas_price!r} must be a number of gwei, such as 100 or 0.5"
-    if environ.get("SENTINEL_PASSWORD_FILE") and "SENTINEL_PASSWORD" in environ:
-        yield "SENTINEL_PASSWORD and SENTINEL_PASSWORD_FILE are both set; unset one"
-    debug = environ.get("SENTINEL_DEBUG") or "0"
-    if debug not in ("0", "1"):
-        yield f"SENTINEL_DEBUG={debug!r} must be 0 or 1"
-
-
-def _read_path(environ: Mapping[str, str], name: str) -> Path | None:
-    value = environ.get(name)
-    return expand_path(value).absolute() if value else None
-
-
-def _read_home(environ: Mapping[str, str]) -> Path:
-    return _read_path(environ, "SENTINEL_HOME") or Path.home() / ".sentinel"
-
-
-def _read_rpc_urls(environ: Mapping[str, str]) -> tuple[str, ...]:
-    parts = environ.get("SENTINEL_RPC", "").split(",")
-    return tuple(part.strip() for part in parts if part.strip())
+def _describe_problems(error: ValidationError) -> list[str]:
+    problems = []
+    for details in error.errors():
+        name = details["loc"][0]
+        reason = details["msg"].removeprefix("Value error, ").replace("Input should", "it should")
+        if name in _SECRET_VARIABLES:
+            problems.append(f"{name}: {reason}")
+        else:
+            problems.append(f"{name}={str(details['input'])!r}: {reason}")
+    return problems
 
 
 def host_of(url: str) -> str:
@@ -256,7 +283,3 @@ def is_loopback(hostname: str) -> bool:
         return ipaddress.ip_address(hostname).is_loopback
     except ValueError:
         return hostname == "localhost"
-
-
-def _is_url(text: str) -> bool:
-    return bool(re.match("https?://.", text, re.DOTALL))

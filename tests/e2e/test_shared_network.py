@@ -16,7 +16,7 @@ from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.process import BLOCKED_PORTS
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.settings import is_loopback, load_settings
+from sentinel_market.utils.settings import Settings, is_loopback
 from testbed.jobs_on_chain import close_round, post_job
 from testbed.localnet import UNIT, TestNetwork, new_key
 from testbed.ports import find_free_port
@@ -128,7 +128,7 @@ def test_the_certificate_can_be_left_to_a_proxy(tmp_path: Path) -> None:
 @pytest.mark.soak
 def test_slashing_in_a_gpu_class_reaches_the_members_that_join_again(tmp_path: Path) -> None:
     operator, member, class_id = CommandLine(tmp_path / "operator"), tmp_path / "member", "c" * 64
-    settings, lines = load_settings({"SENTINEL_HOME": str(member)}), set()
+    settings, lines = Settings.from_home(member), set()
     for options, expected in (
         ((*COORDINATOR_ONLY, "--port", find_free_port()), ()),
         (("--slashing-class", class_id), (class_id,)),

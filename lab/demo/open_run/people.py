@@ -15,7 +15,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.utils.errors import FatalError
-from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.settings import Settings
 from testbed.network import LabNetwork
 
 POLL_SECONDS: Final = 1.0
@@ -49,7 +49,7 @@ class People:
 
     def connect(self, name: str) -> CoordinatorClient:
         """Return a client that signs as a person."""
-        settings = load_settings({"SENTINEL_HOME": str(self.get_home(name))})
+        settings = Settings.from_home(self.get_home(name))
         keystore = Keystore(settings.keys_dir)
         key = keystore.open_cold(keystore.identities()[0].name, settings.password.read() or "")
         return connect_coordinator(self.network.reader, key)

@@ -7,14 +7,15 @@ plain transfers. Gas and log ranges are limited.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import rlp
 from eth_utils.abi import function_signature_to_4byte_selector
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+from typing_extensions import TypedDict
 
+from sentinel_market.network.chain.rpc_schemas import Address, Data, Hash, Quantity, SmallQuantity
 from sentinel_market.network.chain.transactor import MAX_TRANSACTION_GAS
 
 MAX_TRANSACTION_BYTES: Final = 128 * 1024
@@ -28,35 +29,37 @@ REVERTED: Final = 3
 """The JSON-RPC error code of a revert. A forbidden call gets it too, because clients do not retry a revert."""
 
 _FAUCET_SELECTOR: Final = function_signature_to_4byte_selector("faucet(address,uint256)")
-_MAX_LIST_LENGTH: Final = 4
-_ADDRESS: Final = re.compile("0x[0-9a-fA-F]{40}")
-_HASH: Final = re.compile("0x[0-9a-fA-F]{64}")
-_BYTES: Final = re.compile("0x(?:[0-9a-fA-F]{2})*+")
-_AMOUNT: Final = re.compile("0x[0-9a-fA-F]{1,64}")
-_NUMBER: Final = re.compile("0x[0-9a-fA-F]{1,15}")
-_BLOCK: Final = re.compile("latest|0x[0-9a-fA-F]{1,15}")
-_TOPIC: Final = (_HASH, [_HASH])
-_CALL: Final = {"from": _ADDRESS, "to": _ADDRESS, "data": _BYTES, "value": _AMOUNT}
-_PARAMETER_SCHEMAS: Final[dict[str, tuple[Any, ...]]] = {
-    "eth_chainId": (),
-    "eth_gasPrice": (),
-    "eth_maxPriorityFeePerGas": (),
-    "eth_getBalance": (_ADDRESS, _BLOCK),
-    "eth_getCode": (_ADDRESS, _BLOCK),
-    "eth_getTransactionCount": (_ADDRESS, re.compile(f"pending|{_BLOCK.pattern}")),
-    "eth_getBlockByNumber": (_BLOCK, False),
-    "eth_getTransactionByHash": (_HASH,),
-    "eth_getTransactionReceipt": (_HASH,),
-    "eth_getLogs": ({"address": [_ADDRESS], "fromBlock": _NUMBER, "toBlock": _NUMBER, "topics": [_TOPIC]},),
-    "eth_call": (_CALL, _BLOCK),
-    "eth_estimateGas": (_CALL,),
-    "eth_sendRawTransaction": (_BYTES,),
-}
-"""For each allowed method, one schema for each parameter.
+_ADDRESS_LENGTH: Final = len("0x") + 40
+_SHORT_LIST: Final = Field(max_length=4, fail_fast=True)
 
-A regular expression matches a string. `[schema]` matches a list of up to four such values. A dict matches an object
-that has no other keys. A tuple lists alternatives. Any other schema, such as False, matches only itself.
-"""
+_Block = Literal["latest"] | SmallQuantity
+_Topic = Hash | Annotated[list[Hash], _SHORT_LIST]
+_False = Annotated[bool, Field(le=False)]  # Literal[False] would also accept the number 0.
+_Call = TypedDict("_Call", {"from": Address, "to": Address, "data": Data, "value": Quantity}, total=False)
+
+
+class _LogFilter(TypedDict, total=False):
+    address: Annotated[list[Address], _SHORT_LIST]
+    fromBlock: SmallQuantity
+    toBlock: SmallQuantity
+    topics: Annotated[list[_Topic], _SHORT_LIST]
+
+
+_PARAMETER_SCHEMAS: Final[dict[str, TypeAdapter[Any]]] = {
+    "eth_chainId": TypeAdapter(tuple[()]),
+    "eth_gasPrice": TypeAdapter(tuple[()]),
+    "eth_maxPriorityFeePerGas": TypeAdapter(tuple[()]),
+    "eth_getBalance": TypeAdapter(tuple[Address, _Block]),
+    "eth_getCode": TypeAdapter(tuple[Address, _Block]),
+    "eth_getTransactionCount": TypeAdapter(tuple[Address, _Block | Literal["pending"]]),
+    "eth_getBlockByNumber": TypeAdapter(tuple[_Block, _False]),
+    "eth_getTransactionByHash": TypeAdapter(tuple[Hash]),
+    "eth_getTransactionReceipt": TypeAdapter(tuple[Hash]),
+    "eth_getLogs": TypeAdapter(tuple[_LogFilter]),
+    "eth_call": TypeAdapter(tuple[_Call, _Block]),
+    "eth_estimateGas": TypeAdapter(tuple[_Call]),
+    "eth_sendRawTransaction": TypeAdapter(tuple[Data]),
+}
 METHODS: Final = tuple(_PARAMETER_SCHEMAS)
 
 
@@ -82,12 +85,16 @@ def filter_parameters(request: RpcRequest, contracts: Mapping[str, str]) -> list
     Args:
         contracts: The name of the contract for each address in lower case.
     """
-    method, params = request.method, request.params
+    method = request.method
+    params = request.params
     if method not in _PARAMETER_SCHEMAS:
         raise RefusedCallError(UNKNOWN_METHOD, "the coordinator does not pass this method on to the chain")
-    schemas = _PARAMETER_SCHEMAS[method]
-    if len(params) != len(schemas) or not all(map(_matches, params, schemas)):
-        raise RefusedCallError(INVALID_PARAMETERS, f"the coordinator does not pass on {method} with these parameters")
+    try:
+        _PARAMETER_SCHEMAS[method].validate_python(tuple(params), strict=True, extra="forbid")
+    except ValidationError:
+        raise RefusedCallError(
+            INVALID_PARAMETERS, f"the coordinator does not pass on {method} with these parameters"
+        ) from None
     if method in ("eth_call", "eth_estimateGas"):
         call = params[0]
         calldata = bytes.fromhex(call.get("data", "0x")[2:])
@@ -98,22 +105,6 @@ def filter_parameters(request: RpcRequest, contracts: Mapping[str, str]) -> list
     if method == "eth_sendRawTransaction":
         _require_allowed_transaction(bytes.fromhex(params[0][2:]), contracts)
     return params
-
-
-def _matches(value: Any, schema: Any) -> bool:
-    if isinstance(schema, re.Pattern):
-        return isinstance(value, str) and schema.fullmatch(value) is not None
-    if isinstance(schema, tuple):
-        return any(_matches(value, alternative) for alternative in schema)
-    if isinstance(schema, list):
-        return (
-            isinstance(value, list)
-            and len(value) <= _MAX_LIST_LENGTH
-            and all(_matches(element, schema[0]) for element in value)
-        )
-    if isinstance(schema, dict):
-        return isinstance(value, dict) and all(name in schema and _matches(value[name], schema[name]) for name in value)
-    return value is schema
 
 
 def _require_bounded_filter(log_filter: dict[str, Any], contracts: Mapping[str, str]) -> None:
@@ -145,10 +136,10 @@ def _require_allowed_transaction(raw: bytes, contracts: Mapping[str, str]) -> No
 
 def _require_allowed_call(target: str, data: bytes, contracts: Mapping[str, str]) -> None:
     contract = contracts.get(target.lower())
-    is_plain_transfer = not data and _ADDRESS.fullmatch(target) is not None
+    is_plain_transfer = not data and len(target) == _ADDRESS_LENGTH
     if contract is None and not is_plain_transfer:
         raise RefusedCallError(
             REVERTED, "the coordinator passes on only calls of the network's contracts, and plain transfers"
         )
     if contract == "Token" and data.startswith(_FAUCET_SELECTOR):
-        raise RefusedCallError(REVERTED, "test money comes only from the coordinator; use `sentinel network faucet`")
+        raise RefusedCallError(REVERTED, "test tokens come only from the coordinator; use `sentinel network faucet`")

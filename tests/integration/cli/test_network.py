@@ -17,7 +17,7 @@ from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.join import join_network
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.transport.health import find_coordinator_problem
-from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.settings import Settings
 from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION
 from testbed.local_chain import LocalChain
 from testbed.localnet import new_key
@@ -43,7 +43,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     line = sentinel.json(*command)["join_line"]
     url, digest = line.split("#")
     assert url == f"http://127.0.0.1:{port}"
-    assert join_network(load_settings({"SENTINEL_HOME": str(sentinel.home / "member")}), line).faucet
+    assert join_network(Settings.from_home(sentinel.home / "member"), line).faucet
     assert "is running already" in sentinel(*command, code=2).output
     assert "which answers" in sentinel("network", "status").output
     status = sentinel.json("network", "status")
@@ -68,7 +68,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
 
     sentinel("key", "new", "alice", "--light")
     sentinel("network", "faucet", "alice")
-    sentinel("stake", "deposit", "alice", 1)
+    sentinel("stake", "add", "alice", 1)
 
     sentinel("network", "transfer-ownership", "alice")
     assert sentinel.json("network", "accept-ownership")["owner"] == sentinel.json("status", "alice")[0]["account"]

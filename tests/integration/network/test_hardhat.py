@@ -12,14 +12,14 @@ from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.launch import run_network
 from sentinel_market.network.join import join_network
 from sentinel_market.utils.errors import ConfigError, FatalError
-from sentinel_market.utils.settings import Settings, load_settings
+from sentinel_market.utils.settings import Settings
 from testbed.local_chain import LocalChain
 from testbed.ports import find_free_port
 
 
 @pytest.fixture
 def operator(tmp_path: Path) -> Settings:
-    return load_settings({"SENTINEL_HOME": str(tmp_path / "operator")})
+    return Settings.from_home(tmp_path / "operator")
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def options() -> dict[str, Any]:
 def test_each_start_makes_a_new_network_that_the_old_members_can_join(
     operator: Settings, options: dict[str, Any], tmp_path: Path
 ) -> None:
-    member = load_settings({"SENTINEL_HOME": str(tmp_path / "member")})
+    member = Settings.from_home(tmp_path / "member")
     folder = NetworkFolder.in_home(operator)
     with run_network(operator, None, options) as running:
         assert LocalChain([running.node.url]).accounts == []

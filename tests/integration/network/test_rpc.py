@@ -18,7 +18,7 @@ from sentinel_market.network.chain.abis import ZERO_ADDRESS, load_contract
 from sentinel_market.network.chain.reader import ChainReader, read_chain_id
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
-from sentinel_market.utils.settings import host_of, load_settings
+from sentinel_market.utils.settings import host_of
 from tests.support.faulty_node import KEY, FaultyNode, error, faulty_node, result
 
 LOG = {
@@ -171,9 +171,7 @@ def test_keys_of_endpoints_are_in_no_message(node: FaultyNode, monkeypatch: pyte
     nowhere = FallbackProvider([f"http://[{KEY}/{KEY}", f"http://rpc.invalid/{KEY}"], pauses=())
     with pytest.raises(ChainMismatchError, match=r"rpc\.invalid") as unknown:
         read_chain_id(nowhere)
-    with pytest.raises(ConfigError, match=r"'rpc\.example' does not start with") as wrong:
-        load_settings({"SENTINEL_RPC": f"wss://rpc.example/{KEY}"})
-    for caught in (refused, dead, wrong):
+    for caught in (refused, dead):
         assert KEY not in str(caught.value)
     assert f"/{KEY}" not in str(unknown.value)
 

@@ -17,7 +17,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import CoordinatorUnavailableError, FatalError, RecoverableError
-from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.settings import Settings
 from tests.support.chaos.machines import VERIFIERS, WORKERS, Machine, build_machines
 from tests.support.chaos.schedule import CONTACT_SECONDS
 from tests.support.command_line import PASSWORD
@@ -60,7 +60,7 @@ class ChaosNetwork:
         options += [f"--share={operator.address}", f"--contact-seconds={CONTACT_SECONDS}"]
         operator.start("operator", "network", "up", *options)
         self.join_line = self._wait_for_output("operator", r"https://\S+#\w{32}")
-        network = join_network(load_settings({"SENTINEL_HOME": str(homes["submitter"])}), self.join_line)
+        network = join_network(Settings.from_home(homes["submitter"]), self.join_line)
         self.chain = cleanup.enter_context(closing(ChainClient.connect(network)))
         self.chain.stop_waiting()
         http = HttpClient(network.require_coordinator(), timeout=5, tls=client_context(network.certificate))

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.settings import SETTINGS, load_settings
+from sentinel_market.utils.settings import (
+    VARIABLE_HELP,
+    Settings,
+    environment_without_settings,
+    hide_password,
+    load_settings,
+)
+
+
+def load_from(variables: dict[str, str]) -> Settings:
+    with patch.dict(os.environ, environment_without_settings() | variables, clear=True):
+        return load_settings()
 
 
 def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    settings = load_settings({})
+    settings = load_from({})
     assert settings.home == Path.home() / ".sentinel"
     assert settings.network_file == settings.home / "network.json"
     assert settings.keys_dir == settings.home / "keys"
@@ -25,7 +38,7 @@ def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_everything_set(tmp_path: Path) -> None:
     (tmp_path / "pw").write_text("secret words\nignored\n")
-    settings = load_settings(
+    settings = load_from(
         {
             "SENTINEL_HOME": str(tmp_path),
             "SENTINEL_NETWORK": str(tmp_path / "n.json"),
@@ -49,13 +62,13 @@ def test_everything_set(tmp_path: Path) -> None:
 @pytest.mark.parametrize("price", ["-1", "nan", "inf", "5 gwei"])
 def test_a_bad_gas_price_is_named(price: str) -> None:
     with pytest.raises(ConfigError, match=f"SENTINEL_MAX_GAS_PRICE={price!r}"):
-        load_settings({"SENTINEL_MAX_GAS_PRICE": price})
+        load_from({"SENTINEL_MAX_GAS_PRICE": price})
 
 
 def test_all_problems_are_reported_at_once(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError) as caught:
-        load_settings(
+        load_from(
             {
                 "SENTINEL_HOME": str(tmp_path / "file"),
                 "SENTINEL_RPC": "a:1",
@@ -63,13 +76,13 @@ def test_all_problems_are_reported_at_once(tmp_path: Path) -> None:
                 "SENTINEL_PASSWORD": "p",
                 "SENTINEL_PASSWORD_FILE": "f",
                 "SENTINEL_CONFIRMATIONS": "-1",
-                "SENTINEL_DEBUG": "yes",
+                "SENTINEL_DEBUG": "maybe",
                 "SENTINEL_HOMME": "x",
             }
         )
     text = str(caught.value)
-    for name in [s.name for s in SETTINGS if s.name != "SENTINEL_NETWORK"] + ["SENTINEL_HOMME"]:
-        assert name in text
+    for start in ("HOME=", "RPC:", "COORDINATOR:", "PASSWORD_FILE=", "CONFIRMATIONS=", "DEBUG=", "HOMME "):
+        assert f"SENTINEL_{start}" in text
 
 
 @pytest.mark.parametrize("content", [None, "", "\nx"])
@@ -77,12 +90,36 @@ def test_a_bad_password_file_is_named(tmp_path: Path, content: str | None) -> No
     file = tmp_path / "pw"
     if content is not None:
         file.write_text(content)
-    settings = load_settings({"SENTINEL_PASSWORD_FILE": str(file)})
+    settings = load_from({"SENTINEL_PASSWORD_FILE": str(file)})
     with pytest.raises(ConfigError, match=str(file)):
         settings.password.read()
 
 
 def test_the_password_is_not_shown() -> None:
-    settings = load_settings({"SENTINEL_PASSWORD": "hunter2"})
+    settings = load_from({"SENTINEL_PASSWORD": "hunter2"})
     assert "hunter2" not in repr(settings)
     assert settings.password.read() == "hunter2"
+
+
+@pytest.mark.parametrize("password", ["", " null ", "[1]", "caf\udce9"])
+def test_a_password_is_taken_as_it_is_also_when_hidden(password: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.utils.settings._hidden", {})
+    monkeypatch.setenv("SENTINEL_PASSWORD", password)
+    assert load_settings().password.read() == password
+    hide_password()
+    assert load_settings().password.read() == password
+
+
+@pytest.mark.parametrize("name", ["SENTINEL_RPC", "SENTINEL_COORDINATOR", "SENTINEL_PASWORD"])
+def test_an_error_is_one_line_without_secrets(name: str) -> None:
+    url = "wss://me:hunter2@node.example/hunter2"
+    with pytest.raises(ConfigError, match=name) as caught:
+        load_from({name: url, "SENTINEL_PASSWORD": "hunter2", "SENTINEL_PASSWORD_FILE": "file"})
+    assert "hunter2" not in str(caught.value)
+    assert "\n" not in str(caught.value)
+    assert caught.value.__context__ is None  # A traceback would show pydantic's error, with the values.
+
+
+def test_empty_and_lower_case_variables_are_ignored() -> None:
+    empty = {name: "" for name in VARIABLE_HELP if name != "SENTINEL_PASSWORD"}
+    assert load_from(empty | {"sentinel_debug": "1", "debug": "1"}) == load_from({})

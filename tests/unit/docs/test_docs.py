@@ -14,9 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from lab.cli.main import cli as lab
+from scripts.cli_reference import list_commands, render_commands
 from sentinel_market.cli.main import cli
 from sentinel_market.protocol.messages import Message
-from sentinel_market.utils.settings import SETTINGS
+from sentinel_market.utils.settings import VARIABLE_HELP
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted(
@@ -142,15 +143,14 @@ def resolve_names(cli: click.Group, words: list[str]) -> None:
         assert command.get_command(click.Context(command), words[1]) is not None, f"no subcommand `{' '.join(words)}`"
 
 
-@pytest.mark.parametrize("setting", SETTINGS, ids=lambda s: s.name)
-def test_every_setting_is_documented(setting: object) -> None:
-    name = setting.name  # type: ignore[attr-defined]
+@pytest.mark.parametrize("name", VARIABLE_HELP)
+def test_every_setting_is_documented(name: str) -> None:
     assert f"| `{name}` |" in (ROOT / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
     assert name in CliRunner().invoke(cli, ["--help"]).output
 
 
 def test_no_page_names_a_setting_that_does_not_exist() -> None:
-    known = {setting.name for setting in SETTINGS}
+    known = set(VARIABLE_HELP)
     for page in PAGES:
         named = set(re.findall(r"\bSENTINEL_[A-Z_]+\b", page.read_text(encoding="utf-8")))
         assert named <= known, name_of(page)
@@ -178,6 +178,36 @@ def test_the_readme_is_short() -> None:
 def test_a_page_of_measurements_has_no_forecast_for_a_card(page: str) -> None:
     forecasts = re.findall(r"RTX \d+|H100|\$\d+", (ROOT / page).read_text(encoding="utf-8"))
     assert forecasts == [], "these belong in docs/forecasts.md"
+
+
+def test_the_docs_have_at_most_80000_words() -> None:
+    words = sum(len(page.read_text(encoding="utf-8").split()) for page in ROOT.glob("docs/**/*.md"))
+    assert words <= 80_000, "delete what is repeated or obsolete"
+
+
+def test_there_are_at_most_35_decisions() -> None:
+    decisions = list(ROOT.glob("docs/decisions/[0-9]*.md"))
+    assert len(decisions) <= 35, "move the reason of a small decision into a comment"
+
+
+def test_decisions_that_are_cited_by_number_exist() -> None:
+    command = ["git", "grep", "--untracked", "-ohiE", "decision [0-9]{4}"]
+    citations = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
+    numbers = {page.name[:4] for page in ROOT.glob("docs/decisions/[0-9]*.md")}
+    assert [citation for citation in citations if citation[-4:] not in numbers] == []
+
+
+def test_every_flag_can_be_looked_up() -> None:
+    page = render_commands(cli)
+    options_page = (ROOT / "docs" / "reference" / "options.md").read_text(encoding="utf-8")
+    for name, command in list_commands():
+        section = page.partition(f"### `{name}`")[2].partition("###")[0]
+        if "All flags of [Training options]" in section:
+            section += options_page
+        documented = {"--help", "--json", *re.findall(r"(?:`|, )(--[\w-]+)", section)}
+        for flag in command.get_params(click.Context(command, **cli.context_settings)):
+            if isinstance(flag, click.Option) and not flag.hidden:
+                assert documented.intersection(flag.opts), f"{name} {flag.opts}"
 
 
 def test_every_decision_is_listed() -> None:

@@ -36,7 +36,7 @@ def test_json_logs_have_one_object_a_line() -> None:
 
 def test_an_unknown_format_gets_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SENTINEL_LOG_FORMAT", "xml")
-    with pytest.raises(ConfigError, match="'xml'; set it to text or json"):
+    with pytest.raises(ConfigError, match="SENTINEL_LOG_FORMAT='xml'"):
         start_logging()
 
 

@@ -24,7 +24,7 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.utils import throttle
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, MalformedError
-from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.settings import Settings
 from testbed.machines import MACHINES
 from testbed.shapes import llama_spec
 from testbed.small_job import make_listing
@@ -96,7 +96,7 @@ def test_a_throttle_saves_up_little_while_it_is_idle(monkeypatch: pytest.MonkeyP
 
 
 def test_a_pause_reaches_a_running_program_and_outlasts_it(tmp_path: Path) -> None:
-    sentinel, settings = CommandLine(tmp_path), load_settings({"SENTINEL_HOME": str(tmp_path)})
+    sentinel, settings = CommandLine(tmp_path), Settings.from_home(tmp_path)
     keystore, switch = Keystore(settings.keys_dir), PauseSwitch.of(settings, "alice")
     for name in ("alice", "submitter"):
         keystore.create(name, "x", light=True)
