@@ -84,7 +84,7 @@ class TestNetwork:
         cold_chain = ChainClient.connect(self.network, key=cold_key)
         cold_chain.vault.set_hot_key(key.address, HOT_KEY_LIMIT)
         if stake:
-            cold_chain.vault.deposit(stake)
+            cold_chain.vault.add_stake(stake)
         return Party(key, cold_key, ChainClient.connect(self.network, key=key), cold_chain)
 
     def advance_time(self, seconds: int) -> None:

@@ -1,4 +1,4 @@
-"""Mints test money and gas through the development RPC methods of an Anvil or Hardhat node."""
+"""Mints test tokens and gas through the development RPC methods of an Anvil or Hardhat node."""
 
 from __future__ import annotations
 

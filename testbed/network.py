@@ -39,7 +39,7 @@ from testbed.ports import find_free_port
 SUBMITTER: Final = "submitter"
 COORDINATOR: Final = "coordinator"
 PASSWORD: Final = "lab"
-"""The password of all keys. It is not secret, because they hold only test money."""
+"""The password of all keys. It is not secret, because they hold only test tokens."""
 WITHOUT_FEES: Final = {"gas_price": "0", "storage_price": "0"}
 _WORKER_PROGRAM: Final = ("sentinel_market", "run", "worker")
 
@@ -252,5 +252,5 @@ class LabNetwork:
         cold_key = Keystore(settings.keys_dir).open_cold(name, PASSWORD)
         with closing(ChainClient.connect(self.network, key=cold_key, journal_dir=settings.journal_dir)) as client:
             if stake:
-                client.vault.deposit(stake)
+                client.vault.add_stake(stake)
             client.vault.set_hot_key(identity.hot, stake)

@@ -213,7 +213,7 @@ class JobSearch:
             reason = (
                 f"it needs a stake of {show_amount(terms.stake)}, and this worker lacks "
                 f"{brief_amount(missing, is_needed=True)}; "
-                "its owner can add that with `sentinel stake deposit NAME AMOUNT`"
+                "its owner can add that with `sentinel stake add NAME AMOUNT`"
             )
             if self._sent_reasons.get(job.id) != reason:
                 log.warning("Job %d is skipped: %s.", job.number, reason)

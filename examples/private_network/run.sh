@@ -10,7 +10,7 @@ STEPS=${STEPS:-10}
 OUT=${OUT:-runs/private_network}
 here=$(dirname "$0")
 
-export SENTINEL_PASSWORD=example # These keys hold only test money.
+export SENTINEL_PASSWORD=example # These keys hold only test tokens.
 operator=$OUT/operator
 worker=$OUT/worker
 submitter=$OUT/submitter
@@ -31,7 +31,7 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; SENTINEL_HOME=$operator sentine
 line=$(SENTINEL_HOME=$operator sentinel network status --json |
     python -c 'import json, sys; print(json.load(sys.stdin)["join_line"])')
 
-# 2. The worker joins. That makes a key, gets test money, stakes it, and waits for jobs.
+# 2. The worker joins. That makes a key, gets test tokens, stakes it, and waits for jobs.
 SENTINEL_HOME=$worker sentinel join "$line" --private-for "$team" --yes >"$OUT/worker.log" 2>&1 &
 until grep -qs "Waiting for a job as" "$OUT/worker.log"; do
     kill -0 $! 2>/dev/null || { cat "$OUT/worker.log"; exit 1; }

@@ -98,7 +98,7 @@ class CommandContext:
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings.journal_dir, plan=self.plan)
 
     def require_fit_to_work(self, name: str) -> None:
-        """Check, before stake is deposited, that the disks work and that the identity's hot key opens."""
+        """Check, before stake is added, that the disks work and that the identity's hot key opens."""
         require_working_disks(self.settings.home)
         self.keystore.open_hot(name, self.get_password(name))
 

@@ -1,6 +1,6 @@
 """`sentinel join`: set up this machine as a worker or a verifier, and run it.
 
-It creates an identity, tests the machine, deposits stake, and asks the user to accept the pay and the risks. The
+It creates an identity, tests the machine, adds stake, and asks the user to accept the pay and the risks. The
 logic of each step is in `sentinel_market/cli/membership/`.
 """
 
@@ -56,7 +56,7 @@ sentinel join https://market.example:8700#DIGEST --service
 @click.option(
     "--stake",
     metavar="AMOUNT",
-    help="Total stake to deposit. Default: 50 on a test network, otherwise 10 times the minimum.",
+    help="Total stake to hold. Default: 50 on a test network, otherwise 10 times the minimum.",
 )
 @click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
 @shared_options
@@ -65,7 +65,7 @@ def join(context: CommandContext, line: str, *, role: ListedRole, key: str | Non
     """Join a network as a worker or a verifier. LINE is the join line from its operator.
 
     This creates a key, shows the compute classes in which the machine can work, gets funds from the faucet, and
-    deposits stake. It shows the expected pay and the risks, and starts serving jobs once you confirm. Rerun it to
+    adds stake. It shows the expected pay and the risks, and starts serving jobs once you confirm. Rerun it to
     resume after Ctrl-C or a crash.
 
     A verifier needs no stake, but waits until the network's owner admits it.
@@ -103,7 +103,7 @@ def _join(
     admission = describe_admission(context.reader, identity.account) if role == "verifier" else None
     consent = Consent(name=identity.name, network=context.reader.label, options=options)
     wanted_stake = None if stake is None else context.parse_amount(stake)
-    if not _deposit_stake(context, consent, wanted_stake=wanted_stake, yes=yes):
+    if not _add_stake(context, consent, wanted_stake=wanted_stake, yes=yes):
         return
 
     policy = None
@@ -131,13 +131,13 @@ def _join(
         serve_role(participant, options, policy)
 
 
-def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: int | None, yes: bool) -> bool:
-    """Deposit the stake and register the hot key, unless both are done. Return False if the user declines.
+def _add_stake(context: CommandContext, consent: Consent, *, wanted_stake: int | None, yes: bool) -> bool:
+    """Add the stake and register the hot key, unless both are done. Return False if the user declines.
 
     Only a worker with stake can measure its upload speed to the coordinator. So the user is asked here, before the
     measurement, unless the stake is a gift of the faucet.
     """
-    from sentinel_market.network.chain.staking import deposit_stake
+    from sentinel_market.network.chain.staking import add_stake
     from sentinel_market.network.funds import missing_stake, prepare_stake
 
     identity = context.keystore.get(consent.name)
@@ -152,17 +152,20 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     stake_plan = prepare_stake(context.reader, identity, role=consent.options.role, wanted_stake=wanted_stake)
     if not stake_plan.needs_transaction:
         return True
-    deposit = stake_plan.deposit
+    added_stake = stake_plan.added_stake
     if stake_plan.risks_own_money:
-        with_deposit = replace(consent, deposit=deposit)
-        if not _ask_consent(context, with_deposit, hourly_price=consent.options.min_pay, yes=yes):
+        with_stake = replace(consent, added_stake=added_stake)
+        if not _ask_consent(context, with_stake, hourly_price=consent.options.min_pay, yes=yes):
             return False
 
-    context.print_note(f"Depositing {show_amount(deposit)} of stake ..." if deposit else "Registering the hot key ...")
-    deposit_stake(context.cold_client(identity.name), deposit, hot_key=identity.hot)
-    context.plan.acknowledge()  # Mark the deposit as done now, because this command may run until it is killed.
+    if added_stake:
+        context.print_note(f"Adding {show_amount(added_stake)} of stake ...")
+    else:
+        context.print_note("Registering the hot key ...")
+    add_stake(context.cold_client(identity.name), added_stake, hot_key=identity.hot)
+    context.plan.acknowledge()  # Mark the stake as added now, because this command may run until it is killed.
     if stake_plan.risks_own_money:
-        consent.save(context.settings)  # This saves a deposit of 0, so the next deposit prompts again.
+        consent.save(context.settings)  # Its `added_stake` is 0, so adding more prompts again.
     return True
 
 
@@ -188,10 +191,10 @@ def _ask_consent(
     from sentinel_market.node.measurement import describe_machine
 
     account = context.reader.vault.get_account(context.resolve_account(consent.name))
-    stake = account.stake + consent.deposit
+    stake = account.stake + consent.added_stake
     terms = {} if machine is None else {"Machine": describe_machine(machine)}
     terms |= describe_terms(
-        context.reader, consent.options, stake=stake, deposit=consent.deposit, hourly_price=hourly_price
+        context.reader, consent.options, stake=stake, added_stake=consent.added_stake, hourly_price=hourly_price
     )
     has_accepted = any(earlier.covers(consent) for earlier in read_consents(context.settings))
     if has_accepted:

@@ -19,9 +19,9 @@ def key() -> None:
 
 @subcommand(key, "new", example="sentinel key new alice")
 @click.argument("name")
-@click.option("--light", is_flag=True, help="Use a fast key derivation, which suits only test money.")
+@click.option("--light", is_flag=True, help="Use a fast key derivation, which suits only test tokens.")
 def new(context: CommandContext, name: str, light: bool) -> None:
-    """Create an identity, with an account key and a hot key."""
+    """Create an identity, with a cold key and a hot key."""
     identity = context.keystore.create(name, context.get_password(name, new=True), light=light)
     context.print_result(
         vars(identity) | {"light": light},

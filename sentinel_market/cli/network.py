@@ -122,7 +122,7 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option(
     "--slashable-minutes",
     type=_MINUTES,
-    help="Window for slashing, which is also the unbonding period. [40; real: 5760]",
+    help="The slashable period. Unbonding stake takes as long. [40; real: 5760]",
 )
 @click.option(
     "--confirmations",

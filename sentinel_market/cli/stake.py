@@ -1,4 +1,4 @@
-"""`sentinel stake`: deposit and unbond stake, and withdraw pay. The logic is in `network/chain/staking.py`.
+"""`sentinel stake`: add and unbond stake, and withdraw pay. The logic is in `network/chain/staking.py`.
 
 Stake is the collateral that a worker locks in the vault contract. The cold key of the identity NAME sends these
 transactions. Its hot key signs the work, and may reserve stake up to a limit.
@@ -22,10 +22,10 @@ if TYPE_CHECKING:  # It is slow to import.
 
 @click.group()
 def stake() -> None:
-    """Deposit, unbond and withdraw stake. Use `sentinel status` to see your balances."""
+    """Add, unbond and withdraw stake. Use `sentinel status` to see your balances."""
 
 
-@subcommand(stake, "deposit", example="sentinel stake deposit alice 100\nsentinel stake deposit alice 0 --limit 20")
+@subcommand(stake, "add", example="sentinel stake add alice 100\nsentinel stake add alice 0 --limit 20")
 @click.argument("name")
 @click.argument("amount")
 @click.option(
@@ -34,13 +34,13 @@ def stake() -> None:
 @click.option(
     "--recipient", metavar="ADDRESS", help="Send future withdrawals to this address. Pass your own address to reset it."
 )
-def deposit(context: CommandContext, *, name: str, amount: str, limit: str | None, recipient: str | None) -> None:
-    """Deposit stake and register the hot key. With an amount of 0, only register the key.
+def add(context: CommandContext, *, name: str, amount: str, limit: str | None, recipient: str | None) -> None:
+    """Add stake and register the hot key. With an amount of 0, only register the key.
 
-    A stolen hot key can risk your stake up to the limit, which grows with each deposit unless you have set it below the
+    A stolen hot key can risk your stake up to the limit, which grows as you add stake unless you have set it below the
     stake.
     """
-    from sentinel_market.network.chain.staking import deposit_stake
+    from sentinel_market.network.chain.staking import add_stake
     from sentinel_market.network.funds import require_can_receive
     from sentinel_market.protocol.signing import parse_address
 
@@ -51,7 +51,7 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
         require_can_receive(context.reader, recipient, keystore=context.keystore)
     chain = context.cold_client(name)
     context.require_fit_to_work(name)
-    deposit_stake(chain, base_units, hot_key=context.keystore.get(name).hot, limit=hot_key_limit)
+    add_stake(chain, base_units, hot_key=context.keystore.get(name).hot, limit=hot_key_limit)
     if recipient is not None:
         chain.vault.set_recipient(recipient)
     _show_account(context, chain, name)

@@ -71,7 +71,7 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
 @click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the best validation result.")
 @click.option("--data", multiple=True, help="Other data to train on, or in GRPO a copy of the same. May be repeated.")
 def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], **flags: Any) -> None:
-    """Resume training from the last checkpoint of JOB, which is a result directory or a job number.
+    """Resume training from the last checkpoint of JOB, which is a result folder or a job number.
 
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.

@@ -70,8 +70,8 @@ class GatewaySettings:
         address_rate: The rate limit of one IP address, in requests per second. `gateway/gateway.py` weights them.
         account_rate: The rate limit of one party over all its jobs, in requests per second.
         faucet_key_file: The file of the faucet's key. Without it, this coordinator has no faucet.
-        faucet_address_payouts: The maximum number of payouts of test money per day to one IP address.
-        faucet_payouts: The maximum number of payouts of test money per day in total.
+        faucet_address_payouts: The maximum number of payouts of test tokens per day to one IP address.
+        faucet_payouts: The maximum number of payouts of test tokens per day in total.
     """
 
     tls_certificate: Path | None = None

@@ -36,15 +36,15 @@ _MIN_STAKE_MULTIPLE: Final = 10
 
 @dataclass(frozen=True, kw_only=True)
 class StakePlan:
-    """The deposit and the registration that `sentinel join` must send before an identity can serve its role.
+    """The stake and the registration that `sentinel join` must send before an identity can serve its role.
 
     Attributes:
-        deposit: The stake to add, in base units.
-        needs_transaction: Whether there is a deposit, or the hot key is not registered yet.
+        added_stake: The stake to add, in base units.
+        needs_transaction: Whether there is stake to add, or the hot key is not registered yet.
         risks_own_money: Whether the transaction spends more than the faucet's gift.
     """
 
-    deposit: int
+    added_stake: int
     needs_transaction: bool
     risks_own_money: bool
 
@@ -71,7 +71,7 @@ def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: st
 
 
 def use_faucet(chain: ChainClient, identity: Identity) -> None:
-    """Ask the coordinator for test money, and for gas for both keys.
+    """Ask the coordinator for test tokens, and for gas for both keys.
 
     Raises:
         ConfigError: The network has no faucet.
@@ -135,7 +135,7 @@ def has_open_job(chain: ChainClient, submitter: str) -> bool:
 
 
 def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, wanted_stake: int | None) -> StakePlan:
-    """Compute an identity's deposit, and ensure that its wallet and its gas cover it. Nothing is deposited yet.
+    """Compute the stake that an identity must add, and ensure that its wallet and gas cover it. Nothing is added yet.
 
     Args:
         wanted_stake: The stake to reach, in base units. With None, the stake is raised to the default only if it is
@@ -151,28 +151,28 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
             f"the account of {identity.name} is banned on this network; take its money out with "
             f"`sentinel send all ADDRESS --key {identity.name}`"
         )
-    deposit = missing_stake(chain, account, wanted_stake) if role == "worker" else 0
-    if deposit == 0 and account.hot_key == identity.hot:
-        return StakePlan(deposit=0, needs_transaction=False, risks_own_money=False)
+    added_stake = missing_stake(chain, account, wanted_stake) if role == "worker" else 0
+    if added_stake == 0 and account.hot_key == identity.hot:
+        return StakePlan(added_stake=0, needs_transaction=False, risks_own_money=False)
 
     # A network with a faucet may still use real money. So the stake counts as a gift only if the account was empty.
     owns_nothing = not chain.token.balance_of(identity.account) and not chain.gas_balance(identity.account)
     is_gift = chain.network.faucet and owns_nothing
     try:
-        require_funds(chain, identity, money=deposit, needs_hot_key=True)
+        require_funds(chain, identity, money=added_stake, needs_hot_key=True)
     except (ConfigError, CoordinatorUnavailableError) as error:
         wallet = chain.token.balance_of(identity.account)
-        if wanted_stake is None or wallet >= deposit:
+        if wanted_stake is None or wallet >= added_stake:
             raise
         raise ConfigError(
-            f"--stake asks for {exact_amount(deposit)} from a wallet that has {brief_amount(wallet)}; "
+            f"--stake asks for {exact_amount(added_stake)} from a wallet that has {brief_amount(wallet)}; "
             f"choose a lower --stake, or add money ({error})"
         ) from None
-    return StakePlan(deposit=deposit, needs_transaction=True, risks_own_money=not is_gift)
+    return StakePlan(added_stake=added_stake, needs_transaction=True, risks_own_money=not is_gift)
 
 
 def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> int:
-    """Return the deposit that raises the stake to `wanted`. For None, see `prepare_stake`.
+    """Return the amount that raises the stake to `wanted`. For None, see `prepare_stake`.
 
     Raises:
         ConfigError: The wanted stake is below the network's minimum.
@@ -185,7 +185,9 @@ def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> i
         return max(0, wanted - stake)
     if stake >= min_stake:
         return 0
-    default = _TEST_STAKE * 10**chain.network.decimals if chain.network.faucet else _MIN_STAKE_MULTIPLE * min_stake
+    default = _MIN_STAKE_MULTIPLE * min_stake
+    if chain.network.faucet:
+        default = _TEST_STAKE * 10**chain.network.decimals
     return int(max(default, min_stake)) - stake
 
 

@@ -98,7 +98,7 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
         chain = stack.enter_context(closing(ChainClient.connect(network, key=key, journal_dir=settings.journal_dir)))
         registered_key = chain.vault.get_account(account).hot_key
         if registered_key != key.address:
-            command = f"stake deposit {name} 0" if registered_key is None else f"key rotate {name}"
+            command = f"stake add {name} 0" if registered_key is None else f"key rotate {name}"
             raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
         stack.enter_context(keeping_gas_filled(chain, coordinator, account))

@@ -1,4 +1,4 @@
-"""Downloads a job's checkpoint, and writes a result directory with the model, its loss curve and a receipt."""
+"""Downloads a job's checkpoint, and writes a result folder with the model, its loss curve and a receipt."""
 
 from __future__ import annotations
 

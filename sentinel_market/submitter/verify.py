@@ -1,4 +1,4 @@
-"""Verifies that a result directory holds the output of its job. This is `sentinel model verify`.
+"""Verifies that a result folder holds the output of its job. This is `sentinel model verify`.
 
 The trainer compares the files and the weights with `run.json`. This module compares `run.json` with the receipt, checks
 the proofs, and compares the receipt with the chain. Only the last comparison exposes a wholly forged folder.

@@ -43,7 +43,7 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         shared.network.save(cheat_home / "network.json")
         mal("key", "new", "mal", "--light")
         mal("network", "faucet", "mal")
-        mal("stake", "deposit", "mal", 10)
+        mal("stake", "add", "mal", 10)
         attack = ["worker", "start", "mal", "--attack", "flip-gradient"]
         cheat = start("cheat", attack, module="lab", SENTINEL_HOME=str(cheat_home), SENTINEL_PASSWORD=PASSWORD)
 

@@ -1,4 +1,4 @@
-"""The compute classes in which a machine can work on a network. `sentinel join` shows them before any deposit."""
+"""The compute classes in which a machine can work on a network. `sentinel join` shows them before it stakes."""
 
 from __future__ import annotations
 

@@ -27,18 +27,18 @@ class Consent:
         name: The name of the identity.
         network: The string that identifies the chain and its contracts (`ChainClient.label`).
         options: The role (worker or verifier), with its price and its limits.
-        deposit: The stake that may still be added without another prompt, in base units.
+        added_stake: The stake that may still be added without another prompt, in base units.
     """
 
     name: str
     network: str
     options: RoleOptions
-    deposit: int = 0
+    added_stake: int = 0
 
     def covers(self, other: Consent) -> bool:
         """Return whether this consent includes `other`, so that the user need not be asked again."""
         has_same_terms = (self.name, self.network, self.options) == (other.name, other.network, other.options)
-        return has_same_terms and other.deposit <= self.deposit
+        return has_same_terms and other.added_stake <= self.added_stake
 
     def save(self, settings: Settings) -> None:
         """Write the consent to SENTINEL_HOME, replacing the identity's earlier consent."""
@@ -60,21 +60,21 @@ def read_consents(settings: Settings) -> list[Consent]:
 
 
 def describe_terms(
-    chain: ChainClient, options: RoleOptions, *, stake: int, deposit: int, hourly_price: int | None
+    chain: ChainClient, options: RoleOptions, *, stake: int, added_stake: int, hourly_price: int | None
 ) -> dict[str, str]:
     """Return the pay and the risks, as a mapping from a heading such as "Pay" to its text.
 
     All amounts are in base units.
 
     Args:
-        stake: The account's stake after the deposit.
-        deposit: The stake that is added if the user agrees.
+        stake: The account's stake, including `added_stake`.
+        added_stake: The stake that is added if the user agrees.
         hourly_price: The minimum pay per hour, or None if the machine is not measured yet.
     """
     terms = {"Pay": _describe_pay(hourly_price)}
     if options.role == "worker":
-        money = "The operator says that it is test money." if chain.network.faucet else "Treat it as real money."
-        moved = f" {show_amount(deposit)} of that moves from your wallet now." if deposit else ""
+        money = "The operator says that these are test tokens." if chain.network.faucet else "Treat it as real money."
+        moved = f" {show_amount(added_stake)} of that moves from your wallet now." if added_stake else ""
         terms |= {"Stake": f"{show_amount(stake)}.{moved} {money}", **_worker_risks(chain, options, stake)}
     else:
         terms |= _verifier_risks(chain)

@@ -1,6 +1,6 @@
 """Write the systemd user units of `sentinel join --service` and `sentinel network up --service`.
 
-A member's unit calls `sentinel run`, which is non-interactive and deposits no stake.
+A member's unit calls `sentinel run`, which is non-interactive and adds no stake.
 """
 
 from __future__ import annotations

@@ -70,7 +70,8 @@ class Faucet:
 
     def count_payouts_left(self) -> int:
         """Return how many new members the gas can still fund before the next refill."""
-        cap, reserve = self._read_refill().cap, gas_reserve(self._chain)
+        cap = self._read_refill().cap
+        reserve = gas_reserve(self._chain)
         spare = self._chain.gas_balance(self._sender.address) - cap // 2
         return max(0, spare) // max(1, _compute_cost(cap, reserve, num_keys=2))
 
@@ -83,7 +84,8 @@ class Faucet:
         """Send test tokens to an account once a day, and gas to the keys that are low on it. Raises HTTPException."""
         self._payouts = [payout for payout in self._payouts if now - payout.paid_at < DAY_SECONDS]
         self._paid_at = {account: paid_at for account, paid_at in self._paid_at.items() if now - paid_at < DAY_SECONDS}
-        account, hot_key = (to_checksum_address(key) for key in (request.account, request.hot_key))
+        account = to_checksum_address(request.account)
+        hot_key = to_checksum_address(request.hot_key)
         reserve = gas_reserve(self._chain)
         keys_low_on_gas = [key for key in sorted({account, hot_key}) if self._chain.gas_balance(key) < reserve]
         paid_at = self._paid_at.get(account)
@@ -91,12 +93,14 @@ class Faucet:
             # Somebody else may have asked for this account. While the money is still there, the request succeeds.
             if self._chain.token.balance_of(account) >= self._amount:
                 return
-            raise _build_refusal(f"the account {account} has had its test money for today", since=now - paid_at)
+            raise _build_refusal(f"the account {account} has had its test tokens for today", since=now - paid_at)
         is_verifier = self._is_verifier(account, hot_key)
         if not is_verifier:
             self._check_daily_limits(client, now)
         refill = self._read_refill()
-        spare = self._chain.gas_balance(self._sender.address) - (0 if is_verifier else refill.cap // 2)
+        spare = self._chain.gas_balance(self._sender.address)
+        if not is_verifier:
+            spare -= refill.cap // 2  # Half of the daily gas is reserved for verifiers.
         if spare < _compute_cost(refill.cap, reserve, num_keys=len(keys_low_on_gas)):
             since = self._chain.head_time() - refill.refilled_at
             raise _build_refusal("the faucet has given all its gas for today", since=since)
@@ -131,7 +135,7 @@ class Faucet:
             sending = [threads.submit(transactor.send_coin, address, wei) for address, wei in gifts.items()]
             if minted_for is not None:
                 mint = self._sender.token.functions.faucet(minted_for, self._amount)
-                sending.append(threads.submit(transactor.send, mint, intent="mint test money"))
+                sending.append(threads.submit(transactor.send, mint, intent="mint test tokens"))
         try:
             for transaction in sending:
                 transaction.result()

@@ -4,7 +4,7 @@ A process that dies between signing and the receipt must neither send a call twi
 it rebroadcasts the unfinished transactions that the chain does not know. A fee bump keeps the nonce and the entry, so
 at most one version of a transaction can be mined.
 
-Calls that are not idempotent, such as a deposit, stay *unacknowledged* until the user has seen their result. Until
+Calls that are not idempotent, such as a payment, stay *unacknowledged* until the user has seen their result. Until
 then, repeating the command waits for the same transaction.
 """
 
@@ -188,9 +188,8 @@ class Journal:
             raise sqlite_os_error(error, self.path) or error from None
 
     def _select(self, condition: str, *values: str | int | bytes) -> list[JournalEntry]:
-        return [
-            JournalEntry(*row) for row in self._query(f"SELECT * FROM tx WHERE {condition} ORDER BY nonce", *values)
-        ]
+        rows = self._query(f"SELECT * FROM tx WHERE {condition} ORDER BY nonce", *values)
+        return [JournalEntry(*row) for row in rows]
 
     def _query(self, statement: str, *values: str | int | bytes) -> list[Any]:
         with self._thread_lock:

@@ -24,11 +24,11 @@ from sentinel_market.utils.text import escape_controls
 SENTENCES: Final[Mapping[str, str]] = {
     # The vault and the token.
     "NotAuthorized": "{sender} is neither the account {account} nor its hot key; register a hot key with "
-    "`sentinel stake deposit`",
+    "`sentinel stake add`",
     "NotEnoughFreeStake": "this needs {needed:amount} of free stake, and the account has {free:amount}; see "
-    "`sentinel status`, and add more with `sentinel stake deposit`",
+    "`sentinel status`, and add more with `sentinel stake add`",
     "HotKeyLimitExceeded": "{reserved:amount} would be reserved, and the hot key may reserve only {limit:amount}; "
-    "raise the limit with `sentinel stake deposit NAME 0 --limit AMOUNT`",
+    "raise the limit with `sentinel stake add NAME 0 --limit AMOUNT`",
     "NothingToUnbond": "the amount is zero; `sentinel status` shows the free stake",
     "NothingToWithdraw": "the account has no balance, and no stake that has finished unbonding; see `sentinel status`",
     "InexactTransfer": "only {received:amount} of {expected:amount} arrived; a fee-on-transfer token cannot be used",
@@ -139,7 +139,9 @@ def decode_revert(data: bytes, *, intent: str = "", fallback: str = "") -> Trans
 @cache
 def errors_by_selector() -> dict[bytes, AbiEntry]:
     """Return the ABI entries of all contracts' errors, by their 4-byte selectors."""
-    entries = [entry for contract in CONTRACTS for entry in load_artifact(contract).list_entries("error")]
+    entries: list[AbiEntry] = []
+    for contract in CONTRACTS:
+        entries.extend(load_artifact(contract).list_entries("error"))
     return {function_abi_to_4byte_selector(entry): entry for entry in entries + _BUILT_IN_ERRORS}
 
 

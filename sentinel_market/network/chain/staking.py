@@ -1,4 +1,4 @@
-"""Deposit and withdraw stake and earnings, in base units. A function may send several transactions."""
+"""Add and withdraw stake and earnings, in base units. A function may send several transactions."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def gas_reserve(chain: ChainClient) -> int:
 
 
 def choose_hot_key_limit(account: Account, amount: int) -> int:
-    """Return the hot key's limit after a deposit. That is the whole stake, unless the owner has lowered the limit."""
+    """Return the hot key's limit once `amount` is added. That is the whole stake, unless the user has lowered it."""
     if account.hot_key is not None and account.hot_key_limit < account.stake:
         return account.hot_key_limit
     return max(account.hot_key_limit, account.stake + amount)
 
 
-def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int | None = None) -> None:
-    """Register the sender's hot key with a limit, and deposit an amount, which may be zero.
+def add_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int | None = None) -> None:
+    """Register the sender's hot key with a limit, and add an amount of stake, which may be zero.
 
     Args:
         hot_key: The key's address.
@@ -42,14 +42,14 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
             f"the account's hot key is {account.hot_key}, and this machine has {hot_key}; restore the current key "
             "from a backup, or make another with `sentinel key rotate`"
         )
-    # If an interrupted command has sent the deposit already, it must not raise the limit a second time.
-    was_sent = amount > 0 and chain.vault.approve_deposit(amount)
+    # If an interrupted command has sent the stake already, it must not raise the limit a second time.
+    was_sent = amount > 0 and chain.vault.approve_stake(amount)
     if limit is None:
         limit = choose_hot_key_limit(account, 0 if was_sent else amount)
     if (account.hot_key, account.hot_key_limit) != (hot_key, limit):
         chain.vault.set_hot_key(hot_key, limit)
     if amount > 0:
-        chain.vault.send_deposit(amount)
+        chain.vault.send_stake(amount)
 
 
 def withdraw_all_due(chain: ChainClient, account: str) -> int:

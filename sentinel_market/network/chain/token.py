@@ -26,7 +26,7 @@ class Token(ContractClient):
         return self._transactor.send(call, intent=f"send {exact_amount(amount)} to {recipient}", once=once)
 
     def approve_payment(self, amount: int, *, call: ContractFunction, intent: str, spender: str = "StakeVault") -> bool:
-        """Approve the amount that a contract takes in a later call, such as a deposit.
+        """Approve the amount that a contract takes in a later call, such as a pledge.
 
         Nothing is sent if the allowance is enough, or if an interrupted command has sent the later call already.
 

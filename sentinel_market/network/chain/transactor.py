@@ -133,9 +133,9 @@ class Transactor:
         Args:
             function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
             intent: Its description, such as "claim slot 3", for errors.
-            once: Set it for a call that is not idempotent. For example, a command is killed after its deposit
+            once: Set it for a call that is not idempotent. For example, a command is killed after its payment
                 was mined, and the user runs it again. The second call has the same target and calldata, so it returns
-                the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
+                the first one's receipt and pays nothing. That lasts until the user has seen the result: until
                 this method returns or, with a plan, until the plan is acknowledged.
 
         Raises:
@@ -386,7 +386,7 @@ class Transactor:
         return None
 
     def _wait_for_receipt(self, entry: JournalEntry) -> TransactionReceipt:
-        waited = 0.0  # Only the pauses count, and the time of an outage does not.
+        waited = 0.0  # This sums the pauses between polls, so an outage of the node does not use up the timeout.
         resent_at = 0.0
         pause = 0.02
         while True:
@@ -427,7 +427,7 @@ class Transactor:
 
     def _explain_failure(self, entry: JournalEntry, block: int) -> TransactionRejectedError:
         """Replay a failed transaction to get its revert reason, which a receipt lacks."""
-        # If the call succeeds before its block, another transaction in that block may have made it fail.
+        # Try the state before its block, and then after it, since another transaction there may be the cause.
         for replay_block in (max(0, block - 1), block):
             try:
                 self._eth.call(self._build_request(entry.target, entry.data), replay_block)

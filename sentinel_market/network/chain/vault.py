@@ -2,7 +2,7 @@
 
 An account's money moves like this:
 
-    wallet --deposit--> stake --unbond--> unbonding --withdraw, after a slashable period--> wallet
+    wallet --add--> stake --unbond--> unbonding --withdraw, after a slashable period--> wallet
     pay and refunds --> balance --withdraw--> wallet
 
 Amounts are integers in the smallest unit of the currency. Each `intent` describes its transaction in error messages.
@@ -81,25 +81,25 @@ class StakeVault(ContractClient):
             recipient=None if fields["recipient"] == ZERO_ADDRESS else fields["recipient"],
         )
 
-    def deposit(self, amount: int) -> TransactionReceipt:
+    def add_stake(self, amount: int) -> TransactionReceipt:
         """Move money from the sender's wallet to its stake, with an ERC-20 approval first if one is needed."""
-        self.approve_deposit(amount)
-        return self.send_deposit(amount)
+        self.approve_stake(amount)
+        return self.send_stake(amount)
 
-    def approve_deposit(self, amount: int) -> bool:
-        """Allow the vault to take `amount` from the sender's wallet. Call `send_deposit` afterwards.
+    def approve_stake(self, amount: int) -> bool:
+        """Allow the vault to take `amount` from the sender's wallet. Call `send_stake` afterwards.
 
         Returns:
-            Whether an earlier, interrupted command has already sent the deposit itself.
+            Whether an earlier, interrupted command has already sent the stake itself.
         """
         token = Token(self._reader, self._transactor)
         call = bind_in_range(self.functions.deposit, amount)
-        return token.approve_payment(amount, call=call, intent=f"deposit {exact_amount(amount)}")
+        return token.approve_payment(amount, call=call, intent=f"add {exact_amount(amount)} of stake")
 
-    def send_deposit(self, amount: int) -> TransactionReceipt:
-        """Send the deposit that `approve_deposit` has allowed."""
+    def send_stake(self, amount: int) -> TransactionReceipt:
+        """Send the stake that `approve_stake` has allowed."""
         call = bind_in_range(self.functions.deposit, amount)
-        return self._transactor.send(call, intent=f"deposit {exact_amount(amount)}", once=True)
+        return self._transactor.send(call, intent=f"add {exact_amount(amount)} of stake", once=True)
 
     def unbond(self, account: str, amount: int) -> TransactionReceipt:
         """Start to unbond free stake. This restarts the slashable period for all unbonding stake."""
@@ -113,7 +113,9 @@ class StakeVault(ContractClient):
     def set_hot_key(self, key: str | None, limit: int) -> TransactionReceipt:
         """Register a hot key for the sender, in place of any earlier one. None revokes the key."""
         call = bind_in_range(self.functions.setHotKey, key or ZERO_ADDRESS, limit)
-        intent = f"register the hot key {key} with a limit of {exact_amount(limit)}" if key else "revoke the hot key"
+        intent = "revoke the hot key"
+        if key:
+            intent = f"register the hot key {key} with a limit of {exact_amount(limit)}"
         return self._transactor.send(call, intent=intent)
 
     def set_recipient(self, address: str | None) -> TransactionReceipt:

@@ -17,7 +17,7 @@ from sentinel_market.network.chain.deployer import deploy_contracts, read_curren
 from sentinel_market.network.chain.plan import TransactionPlan
 from sentinel_market.network.chain.reader import ChainReader, read_chain_id
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.chain.staking import deposit_stake
+from sentinel_market.network.chain.staking import add_stake
 from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.options import COIN, TEST_TOKEN, ShareOptions, contract_parameters
@@ -106,7 +106,7 @@ class Bootstrapper:
                 if reader.vault.get_account(identity.account).hot_key is None:
                     self._send_gas(reader, _plan_top_ups(reader, identity))
                     with closing(self._connect(network, name)) as chain:
-                        deposit_stake(chain, 0, hot_key=identity.hot)
+                        add_stake(chain, 0, hot_key=identity.hot)
                 admitted[name] = identity.account
         return admitted
 
@@ -143,7 +143,8 @@ class Bootstrapper:
         if not amounts:
             return
         operator = self.identities[OPERATOR].account
-        missing = sum(amounts.values()) + _ACCOUNT_GAS * reader.transactor.gas_price() - reader.gas_balance(operator)
+        reserve = _ACCOUNT_GAS * reader.transactor.gas_price()
+        missing = sum(amounts.values()) + reserve - reader.gas_balance(operator)
         if missing > 0:
             raise ConfigError(_describe_missing_gas(operator, missing, reader.network.chain_id))
         with closing(self._connect(reader.network, OPERATOR)) as chain:

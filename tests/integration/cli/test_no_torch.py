@@ -92,7 +92,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
         f"network remove {worker.account} --yes": 0,
         "network transfer-ownership alice": 0,
         "network accept-ownership": 0,
-        "stake deposit alice 5": 0,
+        "stake add alice 5": 0,
         "key rotate alice": 0,
         "stake unbond alice 1": 0,
         "stake withdraw alice": 0,

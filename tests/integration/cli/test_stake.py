@@ -44,34 +44,34 @@ def open_alice(sentinel: CommandLine, net: TestNetwork) -> Party:
 
 def test_a_recipient_that_would_lose_the_money_is_refused(sentinel: CommandLine, net: TestNetwork) -> None:
     token = net.network.contracts["Token"]
-    assert "is lost" in sentinel("stake", "deposit", "alice", 10, "--recipient", token, code=2).output
+    assert "is lost" in sentinel("stake", "add", "alice", 10, "--recipient", token, code=2).output
     (alice,) = sentinel.json("key", "list")
     assert net.reader.vault.get_account(alice["account"]).free_stake == 0
-    sentinel("stake", "deposit", "alice", 10, "--recipient", alice["account"])
+    sentinel("stake", "add", "alice", 10, "--recipient", alice["account"])
     sentinel("key", "rotate", "alice")
-    assert "is a hot key" in sentinel("stake", "deposit", "alice", 0, "--recipient", alice["hot"], code=2).output
+    assert "is a hot key" in sentinel("stake", "add", "alice", 0, "--recipient", alice["hot"], code=2).output
 
 
-def test_the_limit_follows_deposits_until_it_is_set_lower(sentinel: CommandLine) -> None:
-    account = sentinel.json("stake", "deposit", "alice", 10)
+def test_the_limit_follows_the_stake_until_it_is_set_lower(sentinel: CommandLine) -> None:
+    account = sentinel.json("stake", "add", "alice", 10)
     assert account["registered_hot_key"] == sentinel.json("key", "list")[0]["hot"]
     assert account["hot_key_limit"] == str(10 * UNIT)
-    assert sentinel.json("stake", "deposit", "alice", 10)["hot_key_limit"] == str(20 * UNIT)
-    sentinel("stake", "deposit", "alice", 0, "--limit", 5)
-    account = sentinel.json("stake", "deposit", "alice", 10)
+    assert sentinel.json("stake", "add", "alice", 10)["hot_key_limit"] == str(20 * UNIT)
+    sentinel("stake", "add", "alice", 0, "--limit", 5)
+    account = sentinel.json("stake", "add", "alice", 10)
     assert account["free_stake"] == str(30 * UNIT)
     assert account["hot_key_limit"] == str(5 * UNIT)
-    assert "this needs 71 TEST, and 0x" in sentinel("stake", "deposit", "alice", 71, code=3).output
+    assert "this needs 71 TEST, and 0x" in sentinel("stake", "add", "alice", 71, code=3).output
     assert "the account has 30 TEST" in sentinel("stake", "unbond", "alice", 31, code=3).output
 
 
 def test_status_shows_any_address_and_tiny_amounts(sentinel: CommandLine) -> None:
-    own = sentinel.json("stake", "deposit", "alice", "0.0003")
+    own = sentinel.json("stake", "add", "alice", "0.0003")
     assert "99.9997 TEST" in sentinel("status").output
     assert sentinel.json("status", own["account"]) == [own | {"name": None, "hot": None, "state": None}]
 
 
-def test_an_interrupted_deposit_is_not_sent_twice(
+def test_an_interrupted_command_adds_its_stake_once(
     sentinel: CommandLine, net: TestNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*_: object) -> None:
@@ -79,20 +79,20 @@ def test_an_interrupted_deposit_is_not_sent_twice(
 
     with monkeypatch.context() as patch:
         patch.setattr(CommandContext, "print_result", interrupt)
-        sentinel("stake", "deposit", "alice", 60, code=130)
-    account = sentinel.json("stake", "deposit", "alice", 60)
+        sentinel("stake", "add", "alice", 60, code=130)
+    account = sentinel.json("stake", "add", "alice", 60)
     assert account["free_stake"] == account["hot_key_limit"] == str(60 * UNIT)
     fund_alice(sentinel, net)
-    assert sentinel.json("stake", "deposit", "alice", 60)["free_stake"] == str(120 * UNIT)
+    assert sentinel.json("stake", "add", "alice", 60)["free_stake"] == str(120 * UNIT)
 
 
-def test_a_deposit_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine) -> None:
-    sentinel("stake", "deposit", "alice", 10)
+def test_adding_stake_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine) -> None:
+    sentinel("stake", "add", "alice", 10)
     keystore = Keystore(sentinel.home / "keys")
     for kind in ("cold", "hot"):
         shutil.copy(keystore.path("alice", kind), keystore.path("copy", kind))
     hot_key = sentinel.json("key", "rotate", "alice")["hot"]
-    assert hot_key in sentinel("stake", "deposit", "copy", 1, code=2).output
+    assert hot_key in sentinel("stake", "add", "copy", 1, code=2).output
     account = sentinel.json("status", "alice")[0]
     assert account["registered_hot_key"] == hot_key
     assert account["hot_key_limit"] == str(10 * UNIT)
@@ -100,7 +100,7 @@ def test_a_deposit_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine) 
 
 def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLine, net: TestNetwork) -> None:
     savings = new_key().address
-    sentinel("stake", "deposit", "alice", 3, "--recipient", savings)
+    sentinel("stake", "add", "alice", 3, "--recipient", savings)
     alice, verifier = open_alice(sentinel, net), net.verifier()
     job_id = post_job(net, alice, [verifier], verifier_price=0)
     claim = alice.chain.market.claim_slot(job_id, 0, alice.account)

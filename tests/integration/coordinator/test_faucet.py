@@ -1,4 +1,4 @@
-"""Test money and gas from the coordinator."""
+"""Test tokens and gas from the coordinator."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def test_an_account_gets_money_once_a_day_and_gas_when_it_is_low(parties: Partie
         assert member.token.balance_of(key.address) == 100 * UNIT
         assert member.gas_balance() == member.gas_balance(hot_key) > gas_reserve(member)
 
-        member.vault.deposit(UNIT)
+        member.vault.add_stake(UNIT)
         with pytest.raises(
-            RequestRefusedError, match=r"has had its test money for today; come again in 2[34] h \d+ min"
+            RequestRefusedError, match=r"has had its test tokens for today; come again in 2[34] h \d+ min"
         ):
             client.use_faucet(account=key.address, hot_key=hot_key)
         net.chain.rpc("hardhat_setBalance", hot_key, "0x1")

@@ -291,7 +291,7 @@ def test_every_route_against_every_role(parties: Parties, prepared: PreparedJob)
                 wrong.append((method, path, answer.status_code))
         for method in ("hardhat_setBalance", "anvil_setBalance", "evm_mine", "eth_sendTransaction", "eth_accounts"):
             assert "does not pass this method on" in http.post("/rpc", json={"method": method}, headers=headers).text
-        assert "test money comes only from" in http.post("/rpc", json=mint, headers=headers).text
+        assert "test tokens come only from" in http.post("/rpc", json=mint, headers=headers).text
         return wrong
 
     judges_token, owners_token = token(judge.key, judge.account), token(owner.key, owner.account)

@@ -87,9 +87,9 @@ def test_the_chain_client_behaves_as_on_a_direct_node(parties: Parties, server: 
     net, party = parties.net, parties.net.party()
     member = net.network.served_at(server.url)
     chain = ChainClient.connect(member, key=party.cold_key)
-    for deposits in (1, 2, 3):
-        chain.vault.deposit(UNIT)
-        assert chain.vault.get_account(party.account).free_stake == deposits * UNIT
+    for count in (1, 2, 3):
+        chain.vault.add_stake(UNIT)
+        assert chain.vault.get_account(party.account).free_stake == count * UNIT
 
     job = parties.post_job(replace(party, cold_chain=chain))
     job.close_round()
@@ -225,7 +225,7 @@ def test_equal_reads_are_shared_and_a_transaction_ends_that(
             wait_until(lambda: "eth_gasPrice" in node.requests)
             assert node.requests.count("eth_gasPrice") == 1
             chain = ChainClient.connect(parties.net.network.served_at(server.url), key=parties.outsider.cold_key)
-            chain.vault.deposit(1)
+            chain.vault.add_stake(1)
             reads.append(threads.submit(provider.request, "eth_gasPrice"))
             wait_until(lambda: node.requests.count("eth_gasPrice") == 2)
         finally:

@@ -144,7 +144,7 @@ def test_a_crash_takes_back_no_payment_and_no_empty_block(anvil: Anvil, monkeypa
     crash_and_start_again(anvil)
     assert net.chain.rpc("eth_getBlockByNumber", seen["number"], False)["hash"] == seen["hash"]
 
-    member.cold_chain.vault.deposit(2 * UNIT)
+    member.cold_chain.vault.add_stake(2 * UNIT)
     crash_and_start_again(anvil)
     assert member.cold_chain.vault.get_account(member.account).free_stake == 3 * UNIT
 

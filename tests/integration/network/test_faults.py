@@ -127,9 +127,9 @@ def test_a_caller_notices_nothing_of_a_fault_that_ends(scenario: FaultScenario, 
     if mode == "hangs":  # A slow honest answer then costs only one more try.
         client.reader.provider._timeout = 0.3
         client.reader.provider.disconnect()
-    client.vault.approve_deposit(UNIT)
+    client.vault.approve_stake(UNIT)
     for check in (
-        lambda: client.vault.send_deposit(UNIT).get_event("Deposited"),
+        lambda: client.vault.send_stake(UNIT).get_event("Deposited"),
         lambda: client.vault.get_account(client.address).free_stake == UNIT,
     ):
         scenario.fail_three_times(MODES[mode](scenario.node))
@@ -141,7 +141,7 @@ def test_a_caller_notices_nothing_of_a_fault_that_ends(scenario: FaultScenario, 
 def test_a_fault_that_stays_is_left_for_the_next_endpoint(scenario: FaultScenario, mode: str) -> None:
     client = scenario.connect(*scenario.net.network.rpc)
     scenario.node.fault = MODES[mode](scenario.node)
-    assert client.vault.deposit(UNIT).get_event("Deposited")
+    assert client.vault.add_stake(UNIT).get_event("Deposited")
     assert scenario.count_transactions() == 2
 
 
@@ -278,7 +278,7 @@ def test_a_call_that_was_mined_late_is_not_paid_twice(scenario: FaultScenario, p
 def test_a_pending_job_is_told_from_other_pending_transactions(scenario: FaultScenario, job_id: str) -> None:
     client = scenario.connect()
     terms = client.market.get_job(job_id).terms
-    client.vault.approve_deposit(client.market.compute_budget(terms))
+    client.vault.approve_stake(client.market.compute_budget(terms))
     scenario.rpc("evm_setAutomine", False)
     scenario.pay_and_time_out(client)
     assert not client.market.is_posting_job()
