@@ -11,7 +11,8 @@ def connect_coordinator(
     chain: ChainClient, key: SigningKey | None = None, *, account: str | None = None
 ) -> CoordinatorClient:
     """Return a client of the network's coordinator that trusts only its certificate. Raises ConfigError."""
-    url, certificate = chain.network.require_coordinator(), chain.network.certificate
+    url = chain.network.require_coordinator()
+    certificate = chain.network.certificate
     return CoordinatorClient(
         url, chain.domain, key, account=account, certificate=certificate, store_url=chain.network.store_url
     )

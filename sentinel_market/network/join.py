@@ -119,7 +119,11 @@ def join_network(settings: Settings, text: str) -> Network:
 
 def _is_same_network(earlier: Network, network: Network) -> bool:
     # Two test chains may have the same contract addresses, so the certificates are compared too.
-    return all(getattr(earlier, name) == getattr(network, name) for name in ("chain_id", "contracts", "certificate"))
+    return (
+        earlier.chain_id == network.chain_id
+        and earlier.contracts == network.contracts
+        and earlier.certificate == network.certificate
+    )
 
 
 def _require_free_to_leave(settings: Settings, earlier: Network) -> None:

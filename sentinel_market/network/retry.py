@@ -32,10 +32,10 @@ _FIRST_CONTACT_SECONDS: Final = 120
 _MAX_COUNTED_SECONDS: Final = 30
 """The most that one attempt counts toward that time. A longer one may have measured a device or waited at a prompt."""
 _FIRST_PAUSES: Final = {JobLossError: 3600, JobUnavailableError: 60, ProcessFailedError: 300}
-"""The seconds for which a job is skipped after each kind of error that may pass. The first match counts."""
+"""The seconds for which a job is skipped after each kind of transient error. The first match counts."""
 _MAX_DOUBLINGS: Final = 4
 _FORGET_SECONDS: Final = 6 * 3600
-"""After this time without a pause, a job's next pause is a first one again."""
+"""A job's backoff is reset once it has not been skipped for this long."""
 _REPEAT_SECONDS: Final = 600
 _NUMBER: Final = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
 """Matches the numbers and hex digests that are ignored when two warnings are compared."""
@@ -91,6 +91,14 @@ def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = 
         sleep(_RETRY_SECONDS)
 
 
+def _find_first_pause(error: Exception) -> float:
+    """Return the seconds to skip a job after its first error of this kind. A permanent error gives infinity."""
+    for kind, seconds in _FIRST_PAUSES.items():
+        if isinstance(error, kind):
+            return seconds
+    return math.inf
+
+
 class SkippedJobs:
     """The jobs that a program skips: with exponential backoff after a transient error, and otherwise forever."""
 
@@ -106,7 +114,7 @@ class SkippedJobs:
 
     def add(self, job: Job, error: Exception) -> None:
         """Skip a job because of an error, and log the reason. The pause doubles with each error of the same kind."""
-        first_pause = next((seconds for kind, seconds in _FIRST_PAUSES.items() if isinstance(error, kind)), math.inf)
+        first_pause = _find_first_pause(error)
         if self._now() > self._until.get(job.id, 0.0) + _FORGET_SECONDS:
             self._failures[job.id, first_pause] = 0
         pause = first_pause * 2 ** min(self._failures[job.id, first_pause], _MAX_DOUBLINGS)

@@ -24,7 +24,8 @@ class BlockClock:
     """
 
     def __init__(self, network: Network, now: _Timer = time.monotonic, wall_time: _Timer = time.time) -> None:
-        self._now, self._wall_time = now, wall_time
+        self._now = now
+        self._wall_time = wall_time
         self.contact_seconds = network.contact_seconds
         self._usual_seconds = max(network.contact_seconds, _MISSED_POLLS * network.poll_seconds)
         self._block_time = 0
@@ -46,7 +47,8 @@ class StallWatch:
 
     def __init__(self, job: Job, blocks: BlockClock, *, record_times: Sequence[int]) -> None:
         self._blocks = blocks
-        self._job, self._record_times = job, list(record_times)
+        self._job = job
+        self._record_times = list(record_times)
 
     def explain(self, job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus] | str) -> Wait:
         """Return `explain_wait` for the job as it was last read. Call this after failed reads too."""
@@ -55,7 +57,8 @@ class StallWatch:
         elif job.rounds != self._job.rounds:
             self._record_times.append(job.time)
         self._job = job
-        recorded_at, halt = find_progress_time(self._record_times), self._blocks.measure_halt(job.time)
+        recorded_at = find_progress_time(self._record_times)
+        halt = self._blocks.measure_halt(job.time)
         return explain_wait(
             job, spec, statuses, recorded_at=recorded_at, halt=halt, contact_seconds=self._blocks.contact_seconds
         )

@@ -161,17 +161,18 @@ def _require_deployment(reader: ChainReader, network: Network) -> None:
             "the network's contracts do not match this program's ABI; use the version of sentinel that "
             "deployed them, or start a network with `sentinel network up`"
         )
-    chain_id, hosts = read_chain_id(reader.provider), reader.provider.hosts
+    chain_id = read_chain_id(reader.provider)
+    hosts = reader.provider.hosts
     if chain_id != network.chain_id:
         raise ChainMismatchError(
             f"{hosts} is chain {chain_id}, but the network file says {network.chain_id}; set SENTINEL_RPC to a node of "
             f"chain {network.chain_id}, or SENTINEL_NETWORK to the file of chain {chain_id}"
         )
-    missing = [
-        f"{name} ({address})"
-        for name, address in network.contracts.items()
-        if reader.provider.retry(reader.provider.request, "eth_getCode", address, "latest") == "0x"
-    ]
+    missing = []
+    for name, address in network.contracts.items():
+        code = reader.provider.retry(reader.provider.request, "eth_getCode", address, "latest")
+        if code == "0x":
+            missing.append(f"{name} ({address})")
     if missing:
         raise ChainMismatchError(
             f"chain {chain_id} at {hosts} has no code for {', '.join(missing)}, so the network file belongs to a "

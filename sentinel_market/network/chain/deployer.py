@@ -82,7 +82,8 @@ class DeploymentParameters:
 
 def require_safe_periods(parameters: DeploymentParameters) -> None:
     """Raise ConfigError for periods in which workers can lose their pay. The contracts do not check this."""
-    grace, slashable = parameters.grace_period, parameters.slashable_period
+    grace = parameters.grace_period
+    slashable = parameters.slashable_period
     if grace <= MAX_UNRECORDED_SECONDS:  # A worker computes for up to this long before a round record pays it.
         raise ConfigError(f"a grace period of {grace} s does not outlast a worker's unrecorded work; choose over 900 s")
     if slashable < 2 * grace:

@@ -41,7 +41,10 @@ class LogReader:
         Args:
             indexed: The values that the events' first indexed arguments must have, such as a job's id, in hex.
         """
-        topics: list[Any] = [[event.topic for event in events], *("0x" + value for value in indexed)]
+        # A log's first topic names its event, and a list there matches any of its items.
+        event_topics = [event.topic for event in events]
+        argument_topics = ["0x" + value for value in indexed]
+        topics: list[Any] = [event_topics, *argument_topics]
         log_filter: FilterParams = {
             "address": sorted({event.address for event in events}),
             "fromBlock": first_block,
@@ -66,9 +69,11 @@ class LogReader:
     def _decode_log(self, event: ContractEvent, log: LogReceipt) -> ChainEvent:
         """Decode without `ContractEvent.process_log`, which takes several times the CPU for a swarm's record."""
         inputs: Any = event.abi["inputs"]
+        topic_fields = [field for field in inputs if field["indexed"]]
+        data_fields = [field for field in inputs if not field["indexed"]]
         try:
-            args = decode_values([field for field in inputs if field["indexed"]], b"".join(log["topics"][1:]))
-            args |= decode_values([field for field in inputs if not field["indexed"]], log["data"])
+            args = decode_values(topic_fields, b"".join(log["topics"][1:]))
+            args |= decode_values(data_fields, log["data"])
         except (DecodingError, ValueError, OverflowError):
             # The events have no strings, so no user can make one undecodable. The node is at fault.
             raise self._provider.reject_answer(f"its event {event.event_name} cannot be decoded") from None

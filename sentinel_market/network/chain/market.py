@@ -93,7 +93,8 @@ class Market(ContractClient):
 
     def iter_record_blocks(self, job: Job, after: str = "") -> Iterator[tuple[RoundRecord, str]]:
         """Like `iter_records`, but yield each record with the hash of its block, in lower-case hex after "0x"."""
-        digest, block = job.newest_record, job.newest_record_block
+        digest = job.newest_record
+        block = job.newest_record_block
         while digest not in (job.id, after):
             record, block_hash, block = self._fetch_record(job, digest, block)
             yield record, block_hash
@@ -104,7 +105,8 @@ class Market(ContractClient):
 
         The last progress is the newest record that paid steps. Until then, it is the job's acceptance or its posting.
         """
-        digest, blocks = job.newest_record, [job.newest_record_block]
+        digest = job.newest_record
+        blocks = [job.newest_record_block]
         while digest != job.id and len(blocks) < MAX_RECORD_TIMES:
             record, _, parent_block = self._fetch_record(job, digest, blocks[-1])
             if record.parent == job.id or any(work.steps for work in record.work):

@@ -94,7 +94,8 @@ class Pools(ContractClient):
     def pledge(self, pool: Pool, amount: int) -> int:
         """Approve and pledge an amount, or what is missing if that is less. Return the amount that was pledged."""
         # The call does not depend on what is missing now, so a command that is repeated after a crash recognizes it.
-        call, intent = self.functions.pledge(pool.number, min(amount, pool.target)), f"pledge to pool {pool.number}"
+        call = self.functions.pledge(pool.number, min(amount, pool.target))
+        intent = f"pledge to pool {pool.number}"
         token = Token(self._reader, self._transactor)
         token.approve_payment(min(amount, pool.missing), call=call, intent=intent, spender=self.NAME)
         return int(self._transactor.send(call, intent=intent, once=True).get_event("Pledged").args["amount"])
@@ -111,12 +112,15 @@ class Pools(ContractClient):
     def refund(self, number: int) -> int:
         """Take back the sender's pledge, or its share of the unspent budget. Return the amount."""
         receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
-        # An interrupted pledge is refunded too, so it must not pass for a new one. Its amount is its last 32 bytes.
-        self._transactor.journal.acknowledge_calls(self.address, encode_call(self.functions.pledge(number, 0))[:-32])
+        # The refund includes any pledge whose command was interrupted. Close those in the journal, or a new pledge of
+        # the same amount would be taken for a repetition, and not be sent.
+        pledge_without_amount = encode_call(self.functions.pledge(number, 0))[:-32]
+        self._transactor.journal.acknowledge_calls(self.address, pledge_without_amount)
         return int(receipt.get_event("PledgeRefunded").args["amount"])
 
     def _fetch_opening(self, pool: Pool) -> tuple[bytes, bytes]:
-        opened, block = self._reader.get_contract(self.NAME).events.PoolOpened, pool.opened_block
+        opened = self._reader.get_contract(self.NAME).events.PoolOpened
+        block = pool.opened_block
         topic = f"{pool.number:064x}"
         for event in self._reader.logs.fetch([opened], first_block=block, last_block=block, indexed=[topic]):
             return event.args["jobFile"], event.args["proposal"]

@@ -41,7 +41,8 @@ class ChainReader:
         self.addresses = addresses
         self.w3 = provider.w3
         self.logs = LogReader(provider, addresses)
-        self._cache: tuple[bytes | None, dict[Hashable, Any]] = (None, {})  # The head's hash, and the reads since then.
+        # The hash of the newest block, and the results that were read while it was the newest.
+        self._cache: tuple[bytes | None, dict[Hashable, Any]] = (None, {})
         # web3.py's objects form reference cycles, which would keep the sockets open until a full garbage collection.
         weakref.finalize(self, provider.disconnect)
 

@@ -342,7 +342,10 @@ def _describe_failure(error: Exception) -> str:
     if isinstance(error, BadAnswerError):
         return str(error)
     phrases = ("Connection refused", "timed out", "Name or service not known", "certificate verify failed")
-    return next((phrase.lower() for phrase in phrases if phrase in str(error)), type(error).__name__)
+    for phrase in phrases:
+        if phrase in str(error):
+            return phrase.lower()
+    return type(error).__name__
 
 
 def _parse_error(method: str, error: Any, url: str) -> RevertError | RpcError | None:

@@ -30,8 +30,11 @@ def encode_terms(terms: Terms) -> Struct:
 
 def decode_record(struct: Struct) -> RoundRecord:
     """Decode the struct `RoundRecord`."""
-    leases = {name: tuple(LeaseId(**entry) for entry in struct[name]) for name in ("roster", "dropped", "faulty")}
-    return _decode(RoundRecord, struct, work=tuple(_decode(Work, work) for work in struct["work"]), **leases)
+    roster = tuple(LeaseId(**entry) for entry in struct["roster"])
+    dropped = tuple(LeaseId(**entry) for entry in struct["dropped"])
+    faulty = tuple(LeaseId(**entry) for entry in struct["faulty"])
+    work = tuple(_decode(Work, entry) for entry in struct["work"])
+    return _decode(RoundRecord, struct, work=work, roster=roster, dropped=dropped, faulty=faulty)
 
 
 def decode_lease(struct: Struct) -> Lease:

@@ -98,7 +98,7 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
     log_dir = settings.home / "logs"
     with ExitStack() as stack:
         stack.enter_context(lock_home(settings.home))
-        _discard_temporary_network(settings)  # A killed process has left it behind.
+        _discard_temporary_network(settings)  # A killed process may have left one behind.
         _require_replaceable(settings)
         options = resolve_options(given, folder.read_options())
         url = f"http://{HOST}:{options.port}" if host is None else public_url(host, options)
@@ -140,7 +140,8 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             store_url=options.store_url,
         )
 
-        own_url = f"{'https' if has_tls else 'http'}://{HOST}:{options.port}"
+        scheme = "https" if has_tls else "http"
+        own_url = f"{scheme}://{HOST}:{options.port}"
         network.save(folder.coordinator_file)
         network.served_at(own_url).save(folder.member_file)
 
@@ -186,7 +187,9 @@ def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], d
     """Return the arguments of `sentinel network up` for these options, and the variables for the secret ones."""
     public = {name: value for name, value in given.items() if name not in _SECRET_OPTIONS}
     variables = {"SENTINEL_RPC": ",".join(given.get("rpc", ())), "SENTINEL_DATABASE": given.get("database")}
-    arguments = to_arguments(public if host is None else {"share": host} | public)
+    if host is not None:
+        public = {"share": host} | public
+    arguments = to_arguments(public)
     return arguments, {name: value for name, value in variables.items() if value}
 
 
@@ -293,7 +296,8 @@ def _deploy_once(
 @contextmanager
 def _refilling_gas(bootstrapper: Bootstrapper, network: Network) -> Iterator[None]:
     """Refill the gas now, and then regularly in a thread, so that a slow chain delays no restart of a program."""
-    warnings, done = WarningLog(log), threading.Event()
+    warnings = WarningLog(log)
+    done = threading.Event()
 
     def refill() -> None:
         try:
@@ -319,16 +323,18 @@ def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address
         arguments += ["--trusted-proxy", HOST]
     elif has_tls:
         arguments += ["--tls-certificate", str(folder.tls_file), "--tls-key", str(folder.tls_file)]
-    return arguments if options.blobs is None else [*arguments, "--blobs", options.blobs]
+    if options.blobs is not None:
+        arguments += ["--blobs", options.blobs]
+    return arguments
 
 
 def _base_environment(folder: NetworkFolder) -> dict[str, str]:
     """Return the environment that all programs share. It has no secret of ours."""
-    inherited = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("SENTINEL_", *_STORAGE_VARIABLES)) or name in ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG")
-    }
+    inherited = {}
+    for name, value in os.environ.items():
+        may_be_secret = name.startswith(("SENTINEL_", *_STORAGE_VARIABLES))
+        if not may_be_secret or name in ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG"):
+            inherited[name] = value
     return inherited | {"SENTINEL_HOME": str(folder.path)}
 
 
@@ -336,7 +342,9 @@ def _coordinator_variables(folder: NetworkFolder, options: ShareOptions) -> dict
     variables = {name: value for name, value in os.environ.items() if name.startswith(_STORAGE_VARIABLES)}
     variables["SENTINEL_NETWORK"] = str(folder.coordinator_file)
     # The database's URL may contain a password, and other users can read a command line.
-    return variables if options.database is None else variables | {"SENTINEL_DATABASE": options.database}
+    if options.database is not None:
+        variables["SENTINEL_DATABASE"] = options.database
+    return variables
 
 
 def _password_variables(password: PasswordSource) -> dict[str, str]:

@@ -61,7 +61,8 @@ class Keystore:
         """Create an identity's missing keys, for example after a crash. The password must decrypt its cold key."""
         if not password:
             raise KeystoreError("the password is empty; choose one, because it protects your funds")
-        cold, hot = self.path(name, "cold"), self.path(name, "hot")
+        cold = self.path(name, "cold")
+        hot = self.path(name, "hot")
         if cold.exists() or hot.exists():
             self.open_cold(name, password)
         for file in (cold, hot):
@@ -75,14 +76,17 @@ class Keystore:
 
     def identities(self) -> list[Identity]:
         """Return the identities that have both keys, sorted by name."""
-        names = self._list_names()
-        return [self.get(name) for name in names if NAME_PATTERN.fullmatch(name) and self.path(name, "cold").exists()]
+        identities = []
+        for name in self._list_names():
+            if NAME_PATTERN.fullmatch(name) and self.path(name, "cold").exists():
+                identities.append(self.get(name))
+        return identities
 
     def get(self, name: str) -> Identity:
         """Return the addresses of an identity. That needs no password."""
-        return Identity(
-            name, self._read_address(self.path(name, "cold"), name), self._read_address(self.path(name, "hot"), name)
-        )
+        account = self._read_address(self.path(name, "cold"), name)
+        hot = self._read_address(self.path(name, "hot"), name)
+        return Identity(name, account, hot)
 
     def hot_keys(self, name: str) -> list[str]:
         """Return the addresses of an identity's current hot key and of its retired hot keys, in that order."""

@@ -51,7 +51,10 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
         return number == 0 or number >= first_recent
 
     blocks = [block for block in state["blocks"] if block["transactions"] or is_genesis_or_recent(block)]
-    transactions = [entry | {"info": entry["info"] | {"traces": []}} for entry in state["transactions"]]
+    transactions = []
+    for transaction in state["transactions"]:
+        info_without_traces = transaction["info"] | {"traces": []}
+        transactions.append(transaction | {"info": info_without_traces})
     return state | {"blocks": blocks, "transactions": transactions}
 
 
@@ -158,7 +161,8 @@ class Anvil:
     def _mine_block(self) -> None:
         """Mine a block. The chain's time keeps its pace even if the machine's clock is set back."""
         with self._saving():
-            now, newest = time.monotonic(), self._provider.w3.eth.get_block("latest")["timestamp"]
+            now = time.monotonic()
+            newest = self._provider.w3.eth.get_block("latest")["timestamp"]
             self._clock_offset = max(self._clock_offset, time.time() - now, newest - now)
             self._provider.request("evm_mine", max(newest, int(now + self._clock_offset)))
 

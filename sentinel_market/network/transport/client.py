@@ -149,11 +149,10 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
         "replicas": (spec.parallelism.replicas, terms.replicas),
         "steps": (spec.training.steps, terms.steps),
     }
-    problems = [
-        f"{name} is {in_file} in the job file, but {on_chain} on the chain"
-        for name, (in_file, on_chain) in pairs.items()
-        if in_file != on_chain
-    ]
+    problems = []
+    for name, (in_file, on_chain) in pairs.items():
+        if in_file != on_chain:
+            problems.append(f"{name} is {in_file} in the job file, but {on_chain} on the chain")
     if problems:
         raise SpecError(problems)
     return spec
@@ -203,7 +202,8 @@ class CoordinatorClient:
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
         """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
-        self._uplink, self._downlink = Throttle(bits_per_second), Throttle(bits_per_second)
+        self._uplink = Throttle(bits_per_second)
+        self._downlink = Throttle(bits_per_second)
 
     def close(self) -> None:
         """Close all connections. This also ends the long polls of other threads."""
@@ -249,14 +249,17 @@ class CoordinatorClient:
         """
         path = f"/jobs/{job_id}/blobs/{digest}"
         pause = partial(self._count_chunk, self._downlink)
-        get = partial(self._request, "GET", max_bytes=max_bytes, pause=pause, allowed=(404,))
-        response = get(path) if self._store is None else get(f"{path}?redirect=true", allowed=(307, 404))
+        if self._store is None:
+            response = self._request("GET", path, max_bytes=max_bytes, pause=pause, allowed=(404,))
+        else:
+            redirect_path = f"{path}?redirect=true"
+            response = self._request("GET", redirect_path, max_bytes=max_bytes, pause=pause, allowed=(307, 404))
         if self._store is not None and response.status == 307:
             try:
                 return _download(self._store, response.location, digest, max_bytes=max_bytes, pause=pause)
             except NETWORK_ERRORS:  # The error's text is not logged, because it may quote the presigned URL.
                 _warn_of_store(self._store.url)
-            response = get(path)
+            response = self._request("GET", path, max_bytes=max_bytes, pause=pause, allowed=(404,))
         if response.status == 404:
             return None
         if response.blob is None:
@@ -273,7 +276,8 @@ class CoordinatorClient:
         Args:
             start_from: The id of a job from which the coordinator first copies the starting checkpoint.
         """
-        query, wait = (f"?start_from={start_from}", _COPY_SECONDS) if start_from else ("", 0)
+        query = f"?start_from={start_from}" if start_from else ""
+        wait = _COPY_SECONDS if start_from else 0
         self._request("PUT", f"/jobs/{job_id}/file{query}", body=data, wait=wait)
 
     def get_job_file(self, job: Job) -> JobSpec | None:

@@ -160,8 +160,10 @@ class HttpClient:
         self._deadline = _RequestDeadline(min_bytes_per_second)
         self._is_closed = False
         self._host = _build_host_header(self.url)
+        if tls is None and self.url.startswith("https"):
+            tls = client_context(None)
         self._pool = httpcore.ConnectionPool(
-            ssl_context=tls or (client_context(None) if self.url.startswith("https") else None),
+            ssl_context=tls,
             proxy=_build_proxy(self.url),
             max_connections=None,
             max_keepalive_connections=16,
@@ -288,5 +290,7 @@ def _build_proxy(url: str) -> httpcore.Proxy | None:
     proxy = find_proxy(urlsplit(url))
     if proxy is None:
         return None
-    auth = (unquote_to_bytes(proxy.username), unquote_to_bytes(proxy.password or "")) if proxy.username else None
+    auth = None
+    if proxy.username:
+        auth = (unquote_to_bytes(proxy.username), unquote_to_bytes(proxy.password or ""))
     return httpcore.Proxy(f"http://{host_and_port(proxy)}", auth=auth)

@@ -24,7 +24,9 @@ def show_transfer(coordinator: CoordinatorClient, title: str, total_bytes: int |
 
     A terminal's bar is redrawn every second, and a pipe gets a line every 10 seconds. A shorter transfer shows nothing.
     """
-    interval, line_end = (_TERMINAL_SECONDS, "\r") if sys.stderr.isatty() else (_PIPE_SECONDS, "\n")
+    is_terminal = sys.stderr.isatty()
+    interval = _TERMINAL_SECONDS if is_terminal else _PIPE_SECONDS
+    line_end = "\r" if is_terminal else "\n"
     began_at = shown_at = monotonic()
     done_bytes = 0
 

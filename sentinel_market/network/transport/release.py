@@ -81,7 +81,8 @@ def require_compatible(url: str, header: bytes) -> None:
         return
     mismatch = f"the network at {url} runs version {release.version}, which does not work with this {VERSION_TEXT}"
     parts = urlsplit(url)
-    if parts.scheme != "https" and not is_loopback(parts.hostname or ""):  # Anybody on the path could choose the hash.
+    # Without TLS, an attacker could replace the wheel and its hash, so no install line is shown.
+    if parts.scheme != "https" and not is_loopback(parts.hostname or ""):
         raise ProtocolMismatchError(f"{mismatch}; ask its operator for the line that installs it")
     raise ProtocolMismatchError(
         f"{mismatch}; install it with this line, and run your command again:\n  {release.install_line(url)}"
