@@ -56,7 +56,8 @@ def tune(
         data: A path, the name of a Hub dataset, a list of dicts, a `DataFrame`, a `datasets.Dataset`, an
             `IterableDataset` or a `DatasetDict`. A list of these is a mixture, with the option `data_weights`. A list
             of only lists is read as chats, so wrap those in `Dataset.from_list` to mix them.
-        out: A new or empty folder for the result. The default is `MODEL-tuned`.
+        out: A new or empty folder for the result. The default is `MODEL-tuned`. If the same local run was interrupted
+            in this folder, it resumes.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
         network: The join line of a network to train on, or True for the one that you have joined. The job is paid
@@ -103,7 +104,7 @@ def resume(
     Args:
         folder: The result of an earlier run or job.
         best: Continue from its checkpoint with the best validation result instead of the last one.
-        out: A new or empty folder for the new result.
+        out: A new or empty folder for the new result, or the one in which the same call was interrupted.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
         dry_run: Return the plan without training.
@@ -122,14 +123,15 @@ def resume(
     return resume_locally(folder, options, best=best, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
 
 
-def generate(folder: str | Path, prompt: str, **options: Any) -> Completion:
+def generate(folder: str | Path, prompt: str | list[dict[str, Any]], **options: Any) -> Completion:
     """Answer a prompt with a result, in the format of its training. Each call loads the model.
 
     A model that was trained on plain text continues the prompt, and an agent plays one episode.
 
     Args:
         folder: The result of a run or a job.
-        prompt: The user's message, or the beginning of a text.
+        prompt: The user's message, the beginning of a text, or a list of messages with a `role` and a `content`.
+            If the last message is the assistant's, the model continues it.
         **options: Any of `max_tokens`, `temperature` and `device`, and for an agent `row`, `environment_factory` and
             `tools`. `sentinel generate --help` describes them.
 
@@ -147,17 +149,17 @@ def generate(folder: str | Path, prompt: str, **options: Any) -> Completion:
 
 
 def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
-    """Measure a model's loss and task metrics, or its rewards and episodes, on a dataset, without training.
+    """Measure a model's loss, task metrics or rewards on all rows of a dataset, without training.
 
     Args:
         model: The name of a model on the Hugging Face Hub, a model's folder, or a result.
         data: One source, as in `tune`. If it has several splits, its validation split is read, or else its test split.
-        **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`,
+        **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`, `seed`,
             `max_tokens`, `chat_template` and `device`, and of GRPO's `rewards`, `environment_factory`, `tools`,
             `max_tool_calling_iterations`, `group_size` and `temperature`. `sentinel evaluate --help` describes them.
 
     Returns:
-        The measurements, with notes on the rows that were truncated or left out.
+        The measurements, with the number of rows that each covers. Progress is printed to the standard error.
 
     Raises:
         UserError: An option, the model or the data cannot be used.

@@ -44,6 +44,18 @@ def _parse_row(text: str) -> dict[str, Any]:
         raise click.BadParameter(f"""{text!r:.80} is not a JSON object; write it like '{{"secret": 7}}'""") from None
 
 
+def _parse_prompt(text: str) -> str | list[dict[str, Any]]:
+    """Return the messages of a chat in JSON. Any other text is the prompt itself."""
+    try:
+        messages = json.loads(text)
+    except (ValueError, RecursionError):
+        return text
+    if not isinstance(messages, list) or not messages:
+        return text
+    is_chat = all(isinstance(message, dict) and "role" in message for message in messages)
+    return messages if is_chat else text
+
+
 @command("generate", example='sentinel generate my-model "How much stake do I have?"')
 @_folder
 @click.argument("prompt")
@@ -65,11 +77,12 @@ def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -
     """Generate text with a trained model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
+    PROMPT may be a JSON list of messages, each with a role and a content.
     An agent plays one episode. A result holds no code, so name the environment and the tools again.
     """
     from sentinel_market.train.evaluation.inference import generate_text
 
-    result = generate_text(folder, prompt, **flags)
+    result = generate_text(folder, _parse_prompt(prompt), **flags)
     if result.reasoning:
         context.print_note(click.style(f"Reasoning: {_printable(result.reasoning)}\n", dim=True))
     if not result.answer and not result.finished:
@@ -84,26 +97,18 @@ def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -
 @click.argument("model")
 @click.argument("data")
 def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> None:
-    """Measure the loss, the perplexity, bits per byte and task metrics of MODEL on DATA, without training.
+    """Measure the loss, or task metrics, of MODEL on all rows of DATA, without training.
 
     MODEL is a result, a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub
     dataset. If it has several splits, its validation split is read, or else its test split.
 
     With --reward or --environment, and for a result of GRPO without --tokens, rewards are measured instead of the loss.
+    Preference pairs get DPO's loss and rewards.
     """
     from sentinel_market.train.evaluation.inference import evaluate_model
 
     result = evaluate_model(model, data, collect_values(flags, None, TrainOptions))
-    lines = list(result.notes)
-    if result.tokens:
-        lines.append(
-            f"Loss {result.loss:.4f}, perplexity {result.perplexity:.2f}, "
-            f"on {result.tokens:,} tokens in sequences of up to {result.seq_len}."
-        )
-    if result.bits_per_byte is not None:
-        lines.append(f"Bits per byte: {result.bits_per_byte:.4f}")
-    lines += [f"Metric {escape_controls(name)}: {score:.4g}" for name, score in result.metrics.items()]
-    context.print_result(vars(result), "\n".join(lines))
+    context.print_result(vars(result), str(result))
 
 
 evaluate.params += [

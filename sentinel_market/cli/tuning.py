@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from sentinel_market.cli.common import CommandContext
@@ -14,7 +13,6 @@ from sentinel_market.engine.models.hub import HubUnreachableError
 from sentinel_market.train import tune
 from sentinel_market.train.evaluation.task_metrics import choose_shown
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.planning.continuation import EarlierRun
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.plan import TrainPlan
@@ -44,13 +42,15 @@ def start_run(
 ) -> None:
     """Plan a new run, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
-    _confirm_and_train(context, tune.plan_run(model, data, options, context.settings, dry_run=run.plan_only), run)
+    plan = tune.plan_run(model, data, options, context.settings, out=run.out, dry_run=run.plan_only)
+    _confirm_and_train(context, plan, run)
 
 
 def continue_run(context: CommandContext, earlier: EarlierRun, changes: Mapping[str, Any], *, run: RunFlags) -> None:
     """Plan a run that continues a checkpoint, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
-    _confirm_and_train(context, tune.plan_continuation(earlier, changes, context.settings, dry_run=run.plan_only), run)
+    plan = tune.plan_continuation(earlier, changes, out=run.out, dry_run=run.plan_only)
+    _confirm_and_train(context, plan, run)
 
 
 def plan_json(plan: TrainPlan) -> dict[str, Any]:
@@ -77,6 +77,9 @@ def result_json(result: tune.TuneResult) -> dict[str, Any]:
         "validation": [
             {"steps": point.steps, "loss": point.loss, "reward": point.reward} for point in record.validation
         ],
+        "eval_sequences": record.spec.training.eval_sequences,
+        "validation_sequences": record.source.validation_sequences or None,
+        "validation_is_cut": record.source.validation_is_cut,
         "accuracy": record.accuracy,
         "validation_reward": record.validation_reward,
         "metrics": record.metrics,
@@ -87,25 +90,17 @@ def result_json(result: tune.TuneResult) -> dict[str, Any]:
 
 
 def _confirm_and_train(context: CommandContext, plan: LocalPlan, run: RunFlags) -> None:
-    terminal, folder = open_terminal(context), tune.choose_folder(plan, run.out)
-    terminal.show_plan(plan, folder)
+    terminal = open_terminal(context)
+    terminal.show_plan(plan, plan.folder)
     should_start = not run.plan_only and (run.yes or confirm("Start?", otherwise="nothing was started"))
     if not should_start:
         context.print_result(
             plan_json(plan) | {"device": ",".join(plan.devices), "seconds": plan.seconds}, "Nothing was started."
         )
         return
-    try:
-        with interruptible():
-            tune.train(plan, folder, context.settings, terminal=terminal, merge=run.merge, report_to=run.report_to)
-    except KeyboardInterrupt:
-        terminal.print(_advise_resume(plan, folder))
-        raise
-    result = tune.evaluate(plan, folder, terminal)
+    with interruptible():
+        result = tune.train_and_evaluate(
+            plan, context.settings, terminal=terminal, merge=run.merge, report_to=run.report_to
+        )
     if context.as_json:
         context.print_result(result_json(result), "")
-
-
-def _advise_resume(plan: LocalPlan, folder: Path) -> str:
-    is_finished = (folder / RECORD_FILE).exists() and read_record(folder).steps == plan.spec.training.steps
-    return "All its steps were done." if is_finished else "To resume, run the same command again."

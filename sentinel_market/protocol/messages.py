@@ -192,7 +192,7 @@ class UpdateMessage(StepMessage):
         audit_key: The address of the step's audit key (see `verification.proofs`). It is None if the quantized gradient
             is zero, because anybody could derive that key.
         loss: The mean loss of the step. Only the last stage has one, and GRPO has none.
-        metrics: In GRPO, the mean `reward` and the other metrics of the completions, sorted by name. Like the loss,
+        metrics: The rewards of DPO, or the rewards and other metrics of GRPO, sorted by name. Like the loss,
             verifiers check them against the blob.
         scores_signature: In GRPO, the submitter's signature of the step's episodes and scores. See `node.exchange`.
         grad_norm: The self-reported norm of this stage's gradient before clipping. It is only logged.
@@ -463,7 +463,8 @@ class FindingMessage(_JobMessage):
 class ValidationLossMessage(_JobMessage):
     """A verifier has measured the validation loss of a recorded checkpoint, after `steps` steps of this job.
 
-    In DPO, `accuracy_ppm` is the share of validation pairs that the checkpoint ranks correctly, in parts per million.
+    In DPO, `accuracy_ppm` is the share of validation pairs that the checkpoint ranks correctly, in parts per million,
+    and `chosen_reward` and `rejected_reward` are the mean rewards of the two sides, in millionths.
     GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
     If the job's last checkpoint gives NaN or Inf, or the submitter does not score it, `error` has the reason.
     A mixture also has the loss of each source, in `source_losses`.
@@ -474,6 +475,8 @@ class ValidationLossMessage(_JobMessage):
     steps: Uint32
     loss: Loss | None
     accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
+    chosen_reward: Annotated[_Metric | None, _OMIT_NONE] = None
+    rejected_reward: Annotated[_Metric | None, _OMIT_NONE] = None
     reward: Annotated[_Metric | None, _OMIT_NONE] = None
     error: Annotated[PrintableText, Field(exclude_if=operator.not_)] = ""
     source_losses: Annotated[
@@ -482,9 +485,21 @@ class ValidationLossMessage(_JobMessage):
 
     def to_point(self) -> ValidationPoint:
         """Return the evaluation with its values as floats."""
-        stated = self.loss, self.accuracy_ppm, self.reward, *self.source_losses
-        loss, accuracy, reward, *source_losses = (None if value is None else value / PPM for value in stated)
-        return ValidationPoint(self.steps, self.checkpoint, loss, accuracy, reward, self.error, tuple(source_losses))
+        return ValidationPoint(
+            self.steps,
+            self.checkpoint,
+            loss=_from_millionths(self.loss),
+            accuracy=_from_millionths(self.accuracy_ppm),
+            reward=_from_millionths(self.reward),
+            error=self.error,
+            source_losses=tuple(_from_millionths(loss) for loss in self.source_losses),
+            chosen_reward=_from_millionths(self.chosen_reward),
+            rejected_reward=_from_millionths(self.rejected_reward),
+        )
+
+
+def _from_millionths(value: int | None) -> float | None:
+    return None if value is None else value / PPM
 
 
 def find_agreed_points(reports: Iterable[tuple[str, ValidationLossMessage]], threshold: int) -> list[ValidationPoint]:

@@ -22,7 +22,7 @@ from sentinel_market.engine.config.fields import (
     option,
     validate_values,
 )
-from sentinel_market.engine.config.objectives import OBJECTIVES, check_args
+from sentinel_market.engine.config.objectives import OBJECTIVES, check_beta
 from sentinel_market.engine.config.rewards import MAX_REWARDS, as_reward
 from sentinel_market.utils.errors import ConfigError
 
@@ -43,15 +43,17 @@ _NOT_IN_RESULT: Final = (
     *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
     # Keeping checkpoints changes no step.
     "save_steps",
+    "save_total_limit",
 )
 EVALUATE_OPTIONS: Final = {
-    "tokens": "Stop after this many target tokens, such as 500K. Default: all of the data.",
+    "tokens": "Measure the loss only on the first target tokens, such as 500K. Default: all of the data.",
     "seq_len": "Sequence length, at most the model's context. Default: a result's own, and otherwise 2,048.",
     "map": "",
     "prompt": "",
     "completion": "",
-    "metrics": "Task metric to compute on greedy answers: any reward, such as exact or FILE.py:FUNCTION.",
-    "metric_examples": "Number of rows, from the start of the data, on which metrics and rewards are computed.",
+    "metrics": "Task metric to measure instead of the loss, on greedy answers: exact, FILE.py:FUNCTION or any reward.",
+    "metric_examples": "Score a random sample of this many rows. Default: all rows.",
+    "seed": "Seed for the sample of --metric-examples.",
     "max_tokens": "Maximum length of an answer. Default: as in a result's GRPO run, or based on the references.",
     "rewards": "Reward to measure instead of the loss. Default: a GRPO result's built-in rewards.",
     "environment_factory": "",
@@ -79,6 +81,15 @@ ONLY_FOR_GRPO: Final = (
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
 
 T = TypeVar("T")
+
+
+def _wrap_single_item(value: object) -> object:
+    """Let one string or function stand for a list with that item."""
+    if isinstance(value, str) or callable(value):
+        return (value,)
+    return value
+
+
 _TokenCount = Annotated[
     int,
     Field(ge=1, le=10**15, strict=False),  # Without strictness, a whole float becomes an integer.
@@ -91,7 +102,7 @@ _Weights = Annotated[
 ]
 _Rewards = Annotated[
     Sequence[Any],
-    BeforeValidator(lambda value: (value,) if isinstance(value, str) or callable(value) else value),
+    BeforeValidator(_wrap_single_item),
     Field(description="a list of strings, or in Python also of functions and of pairs of a function and its weight"),
 ]
 
@@ -214,9 +225,9 @@ class TrainOptions(spec.Hyperparameters):
     lora_alpha: spec.LoraAlpha | None = option(
         None, "LoRA scales its output by alpha / rank. Default: twice the rank.", group=MODEL, inherit="fixed"
     )
-    target_modules: Sequence[str] | None = option(
+    target_modules: Annotated[Sequence[str], BeforeValidator(_wrap_single_item)] | None = option(
         None,
-        "Modules to apply LoRA to, such as q_proj or experts. Default: all linear layers, or attention in a "
+        "Modules to apply LoRA to, such as q_proj, experts or all-linear. Default: all-linear, or attention in a "
         "mixture-of-experts model.",
         group=MODEL,
         inherit="fixed",
@@ -234,8 +245,8 @@ class TrainOptions(spec.Hyperparameters):
 
     optimizer: spec.Optimizer | None = option(
         None,
-        "muon trains the hidden matrices with Muon and the rest with AdamW, through local steps. Default: muon from "
-        "scratch with local steps, or in a local run of one replica and 150 steps or more, and otherwise adamw.",
+        "muon trains the hidden matrices with Muon and the rest with AdamW, through local steps. Default: muon for "
+        "several replicas of one stage that train from scratch, unless --local-steps is 1, and otherwise adamw.",
         group=OPTIMIZER,
     )
     min_learning_rate: spec.MinLearningRate | None = option(
@@ -294,8 +305,14 @@ class TrainOptions(spec.Hyperparameters):
         flag="--metric",
         metavar="REWARD",
     )
-    metric_examples: Annotated[int, Field(ge=1, le=1000)] = option(
-        200, "Maximum number of validation examples for the metrics.", group=EVALUATION, inherit="never"
+    metric_examples: Annotated[int, Field(ge=1, le=10**9)] | None = option(
+        None, "Score a random sample of this many validation examples. Default: all.", group=EVALUATION, inherit="never"
+    )
+    save_total_limit: Annotated[int, Field(ge=0, le=spec.MAX_STEPS)] | None = option(
+        None,
+        "Keep only this many of the newest checkpoints of --save-steps, in a local run. Default: all, as with 0.",
+        group=EVALUATION,
+        inherit="given",
     )
     eval_steps: spec.Steps | None = option(
         None, "Steps between evaluations. Default: 2 to 10 evaluations in all.", group=EVALUATION, inherit="given"
@@ -379,6 +396,11 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(f"--tokens {self.tokens} cannot go with --steps, --epochs or GRPO; remove one of them")
         if self.decay_steps and self.schedule == "constant":
             raise ConfigError(f"a constant schedule has no --decay-steps {self.decay_steps}; use --schedule wsd")
+        if self.save_total_limit and not self.save_steps:
+            raise ConfigError(
+                f"--save-total-limit {self.save_total_limit} has no checkpoints to limit; "
+                "add --save-steps, or use --save-total-limit 0"
+            )
         self._check_objective()
 
     @classmethod
@@ -415,7 +437,7 @@ class TrainOptions(spec.Hyperparameters):
 
     def _check_objective(self) -> None:
         objective = OBJECTIVES[self.objective]
-        problems = check_args(self.objective, self.objective_args)
+        problems = check_beta(self.objective, self.beta)
         if problems:
             raise ConfigError(problems[0])
         if objective.needs_whole_model and self.method == "full":

@@ -175,8 +175,8 @@ def _describe_outcome(record: RunRecord) -> list[str]:
             lines.append(f"  {escape_controls(name)}: {first:.3f} before, {last:.3f} after.")
     if record.accuracy is not None:
         lines.append(f"Validation pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
-    if after.value is not None and after.merit < before.merit:
-        lines.append("The model got worse. Train again with a lower --learning-rate, or fewer --epochs.")
+    if record.validation:
+        lines.append(f"Validated on {record.describe_validation_coverage()}.")
     return lines
 
 

@@ -35,6 +35,7 @@ from torch import Tensor
 
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.engine.values.gradient import drop_rewards
 from sentinel_market.verification.ema_metrics import (
     METRICS,
     Baseline,
@@ -269,8 +270,11 @@ def _tensors_in_causal_order(
         for kind, order in (("activation", stages), ("losses", stages), ("input_gradient", stages[::-1])):
             for stage in order:
                 tensor = getattr(outputs[stage], kind)
-                if tensor is not None:
-                    yield TensorStream(stage, kind), microbatch, tensor
+                if tensor is None:
+                    continue
+                if kind == "losses":
+                    tensor = drop_rewards(tensor)
+                yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
         if update.step_losses is not None:
             yield TensorStream(stage, "losses"), None, update.step_losses

@@ -123,7 +123,9 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
         if gradient is not None and not ran_backward:
             raise MalformedError("a gradient needs the output gradients of all microbatches")
         if model.is_last:
-            require_tensor(output.losses, "the losses", (num_losses,), dtype=torch.float32)
+            # A pair has its two rewards beside its loss.
+            losses_shape = (num_losses, 3) if OBJECTIVES[config.objective].uses_pairs else (num_losses,)
+            require_tensor(output.losses, "the losses", losses_shape, dtype=torch.float32)
         elif output.losses is not None:
             raise MalformedError("the losses must be absent in this stage")
         _require_codes(None if model.is_last else forward, output.activation, "the output", shape)

@@ -204,6 +204,8 @@ class ValidationEvaluator:
             loss=None if metrics.loss is None else to_micronats(metrics.loss),
             reward=None if metrics.reward is None else encode_metric(metrics.reward),
             accuracy_ppm=None if metrics.accuracy is None else round(metrics.accuracy * PPM),
+            chosen_reward=None if metrics.chosen_reward is None else encode_metric(metrics.chosen_reward),
+            rejected_reward=None if metrics.rejected_reward is None else encode_metric(metrics.rejected_reward),
             source_losses=tuple(None if loss is None else to_micronats(loss) for loss in metrics.source_losses),
         )
         self._measured.append(message)

@@ -6,7 +6,9 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Final
+from typing import Annotated, Final
+
+from pydantic import Field
 
 StepMetrics = Mapping[str, float]
 """The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. Undefined metrics are absent."""
@@ -14,6 +16,8 @@ EPISODE_ENDS: Final = ("answered", "done", "token_limit", "long_reply", "turn_li
 """Why an episode can end. The metric `episodes/END_ratio` is the share of each. See docs/agents.md#episodes."""
 MAX_SOURCE_CURVES: Final = 16
 """A mixture of up to this many sources has a validation loss for each."""
+# Earlier results lack these values, and their records must keep their bytes.
+_OptionalReward = Annotated[float | None, Field(exclude_if=lambda reward: reward is None)]
 
 
 @dataclass(frozen=True)
@@ -28,6 +32,8 @@ class ValidationPoint:
         reward: In GRPO, the mean reward of greedy decoding, unless the rewards have skipped every completion.
         error: The reason why a job's last checkpoint could not be evaluated, if any.
         source_losses: In a mixture, the validation loss of each source, or None if none of its rows was evaluated.
+        chosen_reward: In DPO, the mean implicit reward of the chosen answers.
+        rejected_reward: The same for the rejected answers.
     """
 
     steps: int
@@ -37,6 +43,8 @@ class ValidationPoint:
     reward: float | None = None
     error: str = ""
     source_losses: tuple[float | None, ...] = ()
+    chosen_reward: _OptionalReward = None
+    rejected_reward: _OptionalReward = None
 
     @property
     def value(self) -> float | None:

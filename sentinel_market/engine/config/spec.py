@@ -15,7 +15,7 @@ from functools import cache, lru_cache
 from typing import Annotated, Any, Final, Literal
 
 from blake3 import blake3
-from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
+from pydantic import BeforeValidator, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.engine.config.boundaries import ActivationBits
 from sentinel_market.engine.config.environment import Environment
@@ -24,8 +24,8 @@ from sentinel_market.engine.config.objectives import (
     DEFAULT_OBJECTIVE,
     OBJECTIVES,
     ObjectiveName,
-    check_args,
-    with_default_args,
+    check_beta,
+    resolve_beta,
 )
 from sentinel_market.engine.config.rewards import MAX_REWARDS, Reward
 from sentinel_market.engine.config.tool_format import ToolFormat
@@ -37,7 +37,7 @@ MAX_BATCH_SIZE: Final = 4096
 MAX_STEPS: Final = 100_000_000
 """The contracts are deployed with the same limit."""
 MAX_SAVES: Final = 1000
-"""The most checkpoints that `save_steps` may keep in one run."""
+"""The most checkpoints that `save_steps` may keep in a job on a network."""
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
@@ -66,7 +66,7 @@ GradientBits = Literal[2, 4, 8, 32]
 Method = Literal["lora", "full"]
 Optimizer = Literal["adamw", "muon"]
 RewardScale = Literal["group", "batch", "none"]
-Schedule = Literal["cosine", "constant", "wsd"]
+Schedule = Literal["cosine", "linear", "constant", "wsd"]
 
 # The options share these ranges with the spec.
 RunName = Annotated[
@@ -93,7 +93,7 @@ Replicas = Annotated[int, Field(ge=1, le=256)]
 NumLocalSteps = Annotated[int, Field(ge=1, le=10_000)]
 
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
-STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
+STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, serialize_by_alias=True)
 _json_adapter: Final[Callable[[type], TypeAdapter[Any]]] = cache(TypeAdapter)
 """Returns the cached JSON serializer for `TrainSpec` or one of its subclasses."""
 
@@ -309,12 +309,10 @@ class Hyperparameters:
         group=COMMON,
         inherit="fixed",
     )
-    objective_args: Annotated[dict[str, float], Field(max_length=16)] = option(
-        {},
-        "Hyperparameter of the objective. A higher beta (0.1 in DPO, 0 in GRPO) stays closer to the starting model.",
+    beta: float | None = option(
+        None,
+        "In DPO and GRPO, a higher beta keeps the model closer to the starting model. Default: 0.1 in DPO, 0 in GRPO.",
         group=OPTIMIZER,
-        flag="--objective-arg",
-        metavar="NAME=NUMBER",
     )
     loss_type: Annotated[Literal["dapo", "grpo", "dr_grpo"], Field(exclude_if=lambda name: name == "dapo")] = option(
         "dapo",
@@ -335,7 +333,7 @@ class Hyperparameters:
     )
     decay_steps: Annotated[Steps | None, Field(exclude_if=operator.not_)] = option(
         None,
-        "Number of final steps in which cosine or wsd decays. Default: 20 % for wsd, and all for cosine.",
+        "Number of final steps in which the learning rate decays. Default: 20 % for wsd, and otherwise all.",
         group=OPTIMIZER,
     )
     weight_decay: Annotated[float, Field(ge=0, le=10)] = option(0.1, "Decoupled weight decay.", group=OPTIMIZER)
@@ -356,8 +354,24 @@ class Hyperparameters:
     @property
     def uses_reference_model(self) -> bool:
         """Whether each step also runs the frozen model from which training started."""
-        beta = with_default_args(self.objective, self.objective_args).get("beta")
+        beta = resolve_beta(self.objective, self.beta)
         return OBJECTIVES[self.objective].uses_reference_model and beta != 0
+
+
+def _read_beta(table: object) -> object:
+    if not isinstance(table, dict) or table.keys() - {"beta"}:
+        raise ValueError("it must be a table with no other key than beta")
+    return table.get("beta")
+
+
+def _write_beta(beta: float | None) -> dict[str, float]:
+    return {} if beta is None else {"beta": beta}
+
+
+_StoredBeta = Annotated[
+    float | None, Field(alias="objective_args"), BeforeValidator(_read_beta), PlainSerializer(_write_beta)
+]
+"""JSON holds beta as `"objective_args": {"beta": 0.1}`. The digests of published jobs and results cover these bytes."""
 
 
 @with_config(STRICT)
@@ -381,6 +395,7 @@ class TrainingSection(Hyperparameters):
         eval_sequences: The most validation sequences on which it is measured. With 0 it is never measured.
     """
 
+    beta: _StoredBeta = None
     steps: Steps
     local_steps: Annotated[NumLocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1
     optimizer: Annotated[Optimizer, Field(exclude_if=lambda name: name == "adamw")] = "adamw"
@@ -397,7 +412,7 @@ class TrainingSection(Hyperparameters):
     eval_sequences: Annotated[int, Field(ge=0, le=MAX_BATCH_SIZE)] = 64
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "objective_args", with_default_args(self.objective, self.objective_args))
+        object.__setattr__(self, "beta", resolve_beta(self.objective, self.beta))
 
     @property
     def has_local_steps(self) -> bool:
@@ -432,11 +447,13 @@ class TrainingSection(Hyperparameters):
 
     def published_bytes(self, seq_len: int) -> int:
         """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
+        if OBJECTIVES[self.objective].uses_pairs:
+            return 4 * 3  # A pair has a loss and two rewards.
         return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
 
     def describe_objective(self) -> str:
         """Return the objective with its hyperparameters, such as "DPO with beta 0.1"."""
-        return OBJECTIVES[self.objective].label.format(**self.objective_args)
+        return OBJECTIVES[self.objective].label.format(beta=self.beta)
 
 
 @with_config(STRICT)
@@ -515,6 +532,8 @@ class StartSection:
         tokens: The tokens that those runs have seen. This estimate is only logged, so comparisons ignore it.
         earliest_decay: The steps after which a continued run last changed the schedule. The decay begins no earlier,
             so that the learning rate does not jump.
+        clears_momentum: Whether the first round of local steps ignores the checkpoint's outer momentum. That momentum
+            is a sum of earlier updates, so it would go on moving the weights at the earlier learning rate.
     """
 
     checkpoint: OptionalDigest = ""
@@ -522,6 +541,7 @@ class StartSection:
     sequences: Annotated[int, Field(ge=0, le=2**50)] = 0
     tokens: Annotated[int, Field(ge=0, le=2**62, exclude_if=operator.not_)] = field(default=0, compare=False)
     earliest_decay: Annotated[int, Field(ge=0, le=2**40, exclude_if=operator.not_)] = 0
+    clears_momentum: Annotated[bool, Field(exclude_if=operator.not_)] = False
 
 
 @with_config(STRICT)
@@ -606,6 +626,8 @@ class TrainSpec:
             steps=self.start.steps + sum(cursors),
             sequences=self.start.sequences + batches * self.step_size,
             tokens=self.tokens_after(sum(cursors)),
+            # A run that stops before its first round still has the old momentum in its checkpoint.
+            clears_momentum=self.start.clears_momentum and not any(cursors),
         )
 
     def as_replicas(self) -> TrainSpec:
@@ -642,7 +664,7 @@ class TrainSpec:
     def find_contradictions(self) -> list[str]:
         """Return a sentence for each problem that the limits of the single fields do not catch."""
         training = self.training
-        problems = check_args(training.objective, training.objective_args)
+        problems = check_beta(training.objective, training.beta)
         if self.parallelism.stages > self.model.num_layers:
             problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
         if self.is_swarm and self.parallelism.devices > 1:
@@ -651,8 +673,6 @@ class TrainSpec:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
-        if self.num_saves > MAX_SAVES:
-            problems.append(f"save_steps is {training.save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
         if training.optimizer == "muon" and not training.has_local_steps:
             problems.append("optimizer is muon; that needs the objective sft, --stages 1 and --local-steps 2 or more")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()

@@ -405,7 +405,7 @@ class StageModel(nn.Module, Stage):
         return replace(microbatch, tokens=tokens, activation=activation, output_gradient=None), start_gradient
 
     def _compute_result(self, inputs: Microbatch, config: TrainingConfig) -> Tensor:
-        """Return the losses [n] of the last stage, or the activation [B, T, D] of an earlier stage."""
+        """Return the losses of the last stage, or the activation [B, T, D] of an earlier stage."""
         if self.is_last:
             return TRAINING_OBJECTIVES[config.objective].compute_losses(self, inputs, config)
         activation: Tensor = self(inputs.tokens, inputs.activation)

@@ -11,9 +11,11 @@ from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal
 from functools import reduce
 from statistics import fmean, stdev
 
+from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import SamplingSection, TrainingSection
+from sentinel_market.engine.steps.objectives.dpo import summarize_rewards
 from sentinel_market.engine.steps.objectives.grpo import compute_advantages
-from sentinel_market.engine.steps.step import Update, mean_loss
+from sentinel_market.engine.steps.step import Update, join_losses, mean_loss
 from sentinel_market.engine.values.completions import Completions
 
 
@@ -26,8 +28,13 @@ def step_metrics(update: Update, config: TrainingSection) -> dict[str, float]:
         return _measure_completions(update.completions, config.sampling)
     if update.step_losses is not None:
         return {"loss": fmean(update.step_losses.tolist())}
-    has_losses = any(output.losses is not None for output in update.outputs)
-    return {"loss": mean_loss(update.outputs)} if has_losses else {}
+    if all(output.losses is None for output in update.outputs):
+        return {}
+    metrics = {"loss": mean_loss(update.outputs)}
+    if OBJECTIVES[config.objective].uses_pairs:
+        rewards = join_losses(update.outputs)[:, 1:]
+        metrics |= summarize_rewards(rewards)
+    return metrics
 
 
 def _measure_completions(completions: Completions, sampling: SamplingSection) -> dict[str, float]:

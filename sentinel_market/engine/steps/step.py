@@ -16,10 +16,12 @@ from statistics import fmean
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.episodes import MakeResponder, no_responder
 from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.steps.objectives.dpo import summarize_rewards
 from sentinel_market.engine.steps.objectives.grpo import compute_greedy_rewards
 from sentinel_market.engine.steps.pipeline import (
     PipelineLink,
@@ -37,7 +39,7 @@ from sentinel_market.engine.values.codecs.gradients import (
     quantize_gradient,
 )
 from sentinel_market.engine.values.completions import Completions
-from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.gradient import MicrobatchOutput, drop_rewards
 
 StepCallback = Callable[[float], bool | None]
 """A function that gets the loss after each local step. It returns True to end the update, or raises to cancel it."""
@@ -73,7 +75,7 @@ class Update:
 
 @dataclass(frozen=True)
 class ValidationMetrics:
-    """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
+    """The mean loss on a batch in nats, and for preference pairs the accuracy and the mean reward of each side.
 
     An objective that samples has only the mean reward, which is None if the rewards skip every completion.
     """
@@ -82,6 +84,8 @@ class ValidationMetrics:
     accuracy: float | None = None
     reward: float | None = None
     source_losses: tuple[float | None, ...] = ()
+    chosen_reward: float | None = None
+    rejected_reward: float | None = None
 
 
 def compute_update(
@@ -265,9 +269,14 @@ def with_output_gradients(batch: Batch, next_stage_outputs: Sequence[MicrobatchO
     return replace(batch, microbatches=tuple(microbatches))
 
 
+def join_losses(outputs: Sequence[MicrobatchOutput]) -> Tensor:
+    """Concatenate the `losses` of a last stage's outputs."""
+    return torch.cat([output.losses for output in outputs if output.losses is not None])
+
+
 def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
     """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
-    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
+    losses = drop_rewards(join_losses(outputs))
     return math.fsum(losses.tolist()) / len(losses)
 
 
@@ -299,7 +308,7 @@ def measure_batch(
     config: TrainingConfig,
     make_responder: MakeResponder = no_responder,
 ) -> Tensor:
-    """Run the passes of `evaluate`, and return the loss of each target, or the reward of each prompt: shape [n]."""
+    """Run the passes of `evaluate`, and return all `MicrobatchOutput.losses`, or the reward of each prompt."""
     for model, stage_weights in zip(stages, weights, strict=True):
         _load(model, stage_weights, batch)
     if batch.prompts is not None:
@@ -309,17 +318,26 @@ def measure_batch(
         for group in group_microbatches(model, batch):
             inputs = [replace(batch.microbatches[index], activation=outputs[index].activation) for index in group]
             outputs[group.start : group.stop] = model.compute_outputs(inputs, config, None)
-    return torch.cat([output.losses for output in outputs if output.losses is not None])
+    return join_losses(outputs)
 
 
 def summarize_measurements(values: Tensor, config: TrainingConfig, sources: Tensor | None = None) -> ValidationMetrics:
     """Return the metrics of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
     if config.sampling is not None:
         return ValidationMetrics(reward=_mean(values))
-    metrics = ValidationMetrics(_mean(values), TRAINING_OBJECTIVES[config.objective].compute_accuracy(values))
+    losses = drop_rewards(values)
+    metrics = ValidationMetrics(_mean(losses))
+    if OBJECTIVES[config.objective].uses_pairs:
+        rewards = summarize_rewards(values[:, 1:])
+        metrics = replace(
+            metrics,
+            accuracy=rewards["rewards/accuracies"],
+            chosen_reward=rewards["rewards/chosen"],
+            rejected_reward=rewards["rewards/rejected"],
+        )
     if sources is None:
         return metrics
-    by_source = (values.cpu()[sources == source] for source in range(int(sources.max()) + 1))
+    by_source = (losses.cpu()[sources == source] for source in range(int(sources.max()) + 1))
     return replace(metrics, source_losses=tuple(map(_mean, by_source)))
 
 

@@ -3,5 +3,6 @@
 - During the run: `progress` has the loss or reward and the time left, `groups` has GRPO's sample completions, and
   `trackers` sends the curves to TensorBoard or Weights & Biases.
 - Afterwards: `task_metrics` scores the answers that `generation` gives to the validation prompts from `samples`.
-- Without a run: `inference` has the logic of `sentinel generate` and `sentinel evaluate`.
+- Without a run: `inference` has the logic of `sentinel generate` and `sentinel evaluate`, and `pairs` measures
+  preference pairs for it.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import secrets
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -24,8 +24,11 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.completions import Episode, Prompts, pad_rows, unpad_rows
 from sentinel_market.estimates import memory
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.packing import to_sequences
-from sentinel_market.train.data.parsing.examples import ChatExample
+from sentinel_market.train.data.parsing.cells import as_message_list
+from sentinel_market.train.data.parsing.columns import ColumnMap
+from sentinel_market.train.data.parsing.examples import ChatExample, RowReader
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.prepare import Sample
@@ -53,6 +56,40 @@ _MIN_TEMPERATURE: Final = 1e-20
 """Logits that are divided by less could overflow."""
 _WAVE_SIZES: Final = (32, 16, 8, 4, 2, 1)
 """How many prompts are answered together. The first size that fits the memory is taken."""
+_MAX_OPEN_EPISODES: Final = 128
+"""Each episode holds an environment until it is scored, which may be a process or a connection."""
+
+Prompt = str | Sequence[dict[str, Any]]
+"""A user's message, the beginning of a text, or a chat as messages with a `role` and a `content`."""
+
+
+def split_episodes(num_samples: int, environment: LoadedEnvironment | None) -> list[slice]:
+    """Return the parts of the samples that are answered and scored together. Without an environment there is one."""
+    size = _MAX_OPEN_EPISODES if environment else num_samples
+    return [slice(start, start + size) for start in range(0, num_samples, size)]
+
+
+def _read_chat(prompt: Prompt) -> ChatExample:
+    """Read messages as training reads those in a prompt column. Raises DropRowError or RefuseDataError."""
+    if isinstance(prompt, str):
+        return ChatExample((Message("user", prompt),))
+    messages = list(prompt)
+    if not as_message_list(messages):
+        raise DropRowError("it is no list of messages with a role and a content")
+    reader = RowReader({"prompt": messages}, {"prompt": "prompt"}, ColumnMap.parse("", prompts=True))
+    chat, _ = reader.read_prompt()
+    return chat
+
+
+@contextmanager
+def _prompt_errors(prompt: Prompt) -> Iterator[None]:
+    """Turn the errors about a dataset's row into a ConfigError about the prompt."""
+    try:
+        yield
+    except DropRowError as error:
+        raise ConfigError(f"the prompt {prompt!r:.80} cannot be used: {error}; change the prompt") from None
+    except RefuseDataError as error:
+        raise ConfigError(f"the prompt {error}") from None
 
 
 def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> Iterator[tuple[int, list[int]]]:
@@ -64,9 +101,12 @@ def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> It
 
     def classify(index: int) -> tuple[int, int]:
         length = lengths[index]
-        return min(max_tokens, max_length - length), (length + max_tokens).bit_length()
+        limit = min(max_tokens, max_length - length)
+        power_of_two = (length + max_tokens).bit_length()
+        return limit, power_of_two
 
-    for (limit, _), batch in groupby(sorted(range(len(lengths)), key=lengths.__getitem__), classify):
+    shortest_first = sorted(range(len(lengths)), key=lambda index: lengths[index])
+    for (limit, _), batch in groupby(shortest_first, classify):
         yield limit, list(batch)
 
 
@@ -96,7 +136,8 @@ def plan_generation(
     free_on_gpu = free_device_memory(device)
     # The estimate includes the libraries and the CUDA context, which this process has loaded already.
     available = free_memory() + memory.PROGRAM_BYTES if free_on_gpu is None else free_on_gpu + memory.GPU_RUNTIME_BYTES
-    model = replace(model, seq_len=min(max_seq_len(model), max(lengths, default=0) + max_tokens))
+    longest = max(lengths, default=0) + max_tokens
+    model = replace(model, seq_len=min(longest, max_seq_len(model)))
     for wave_size in _WAVE_SIZES:
         rows = min(wave_size, len(lengths))
         needed = memory.generation_bytes(model, rows=rows, precision=precision, device_type=torch.device(device).type)
@@ -181,14 +222,27 @@ class TextGenerator:
             precision=precision,
         )
 
-    def prompt(self, text: str) -> list[int]:
+    def prompt(self, prompt: Prompt) -> list[int]:
         """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
-        return prompt_tokens(self.tokenizer, text, self.source.chat)
+        if isinstance(prompt, str):
+            return prompt_tokens(self.tokenizer, prompt, self.source.chat)
+        if not self.source.chat:
+            raise ConfigError("the prompt is a list, but the model was trained on plain text; pass one string")
+        with _prompt_errors(prompt):
+            return self.encoder.encode_prompt(_read_chat(prompt))
 
-    def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Completion]:
+    def generate(
+        self,
+        prompts: Sequence[Sequence[int]],
+        max_tokens: int,
+        temperature: float = 0.0,
+        *,
+        advance: Callable[[int], None] | None = None,
+    ) -> list[Completion]:
         """Return one answer for each prompt of token ids.
 
         At temperature 0 it is greedy. Otherwise it samples from the whole vocabulary, with a new seed in each call.
+        After each wave, `advance` gets the number of its answers.
 
         Raises:
             ConfigError: A prompt or the temperature is out of range, the model overflows, or see `plan_generation`.
@@ -196,30 +250,44 @@ class TextGenerator:
         for prompt in prompts:
             if not 0 < len(prompt) < self.max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self.max_length - 1}")
-        lengths = list(map(len, prompts))
-        batches = list(plan_batches(lengths, max_tokens, self.max_length))
         # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
-        plans = [
-            self._plan_sampling([lengths[index] for index in batch], limit, temperature) for limit, batch in batches
-        ]
+        lengths = [len(prompt) for prompt in prompts]
+        waves = []
+        for limit, batch in plan_batches(lengths, max_tokens, self.max_length):
+            sampling = self._plan_sampling([lengths[index] for index in batch], limit, temperature)
+            for start in range(0, len(batch), sampling.wave_size):
+                waves.append((batch[start : start + sampling.wave_size], sampling))
+
         model = self._load_model()
         answers: dict[int, Completion] = {}
-        for (_, batch), sampling in zip(batches, plans, strict=True):
-            config = self._make_config(sampling)
-            # The batch's index selects the random numbers, and None is greedy.
-            batch_index = secrets.randbits(64) if temperature else None
-            tokens, probabilities = model.sample([prompts[index] for index in batch], config, batch_index)
-            if probabilities.isnan().any():
-                raise ConfigError(
-                    f"the model's probabilities are NaN at temperature {temperature:g}; "
-                    "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
-                )
-            for index, row in zip(batch, unpad_rows(tokens), strict=True):
-                answer = read_completion(self.encoder.decode_answer, prompts[index], row, sampling)
-                answers[index] = replace(answer, answer=answer.answer.strip()) if self._strips_answers else answer
+        for indices, sampling in waves:
+            wave = [prompts[index] for index in indices]
+            completions = self._answer_wave(model, wave, sampling, temperature=temperature)
+            answers.update(zip(indices, completions, strict=True))
+            if advance:
+                advance(len(wave))
         del model
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
         return [answers[index] for index in range(len(prompts))]
+
+    def _answer_wave(
+        self, model: StageModel, prompts: Sequence[Sequence[int]], sampling: SamplingSection, *, temperature: float
+    ) -> list[Completion]:
+        # The batch's index selects the random numbers, and None is greedy.
+        batch_index = secrets.randbits(64) if temperature else None
+        tokens, probabilities = model.sample(prompts, self._make_config(sampling), batch_index)
+        if probabilities.isnan().any():
+            raise ConfigError(
+                f"the model's probabilities are NaN at temperature {temperature:g}; "
+                "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
+            )
+        completions = []
+        for prompt, row in zip(prompts, unpad_rows(tokens), strict=True):
+            completion = read_completion(self.encoder.decode_answer, prompt, row, sampling)
+            if self._strips_answers:
+                completion = replace(completion, answer=completion.answer.strip())
+            completions.append(completion)
+        return completions
 
     @contextmanager
     def answer(
@@ -229,10 +297,12 @@ class TextGenerator:
         max_tokens: int,
         *,
         temperature: float = 0.0,
+        first_seed: int = 0,
+        advance: Callable[[int], None] | None = None,
     ) -> Iterator[Answers]:
         """Answer each sample, or play one episode for it as in training. The environments close with the context.
 
-        A sample's position is the seed of its environment, so every model gets the same tasks.
+        The seeds of the environments count up from `first_seed`, so every model gets the same tasks.
 
         Raises:
             ConfigError: See `generate`.
@@ -240,7 +310,7 @@ class TextGenerator:
         """
         tokens = [sample.prompt_tokens for sample in samples]
         if environment is None:
-            yield Answers(self.generate(tokens, max_tokens, temperature))
+            yield Answers(self.generate(tokens, max_tokens, temperature, advance=advance))
             return
         lengths = [len(prompt) + max_tokens for prompt in tokens]  # A later turn's prompt is the episode so far.
         if max(lengths) > self.max_length:
@@ -257,7 +327,7 @@ class TextGenerator:
             reward_rows=[sample.row.to_bytes() for sample in samples],
             vocabulary=make_vocabulary(self.tokenizer, self.model.vocab_size),
             index=secrets.randbits(32),
-            seeds=range(len(samples)),
+            seeds=range(first_seed, first_seed + len(samples)),
         )
         with closing(_UnscoredResponder(prompts, sampling, 1, environment=environment)) as responder:
             sampled = self._load_model().compute_completions(
@@ -269,10 +339,12 @@ class TextGenerator:
                 replace(completion, transcript=make_transcript(prompts.vocabulary, [], episode, sampling))
                 for completion, episode in zip(responder.read(episodes), episodes, strict=True)
             ]
+            if advance:
+                advance(len(samples))
             yield Answers(completions, responder.environments, responder.measure(episodes))
 
-    def compute_losses(self, documents: Iterable[Document]) -> Iterator[tuple[int, float]]:
-        """Yield each target token with its cross-entropy in nats. Each document gets its own forward pass.
+    def compute_losses(self, documents: Iterable[Document]) -> Iterator[list[tuple[int, float]]]:
+        """Yield the target tokens of each document with their cross-entropy in nats, from a forward pass of its own.
 
         Raises:
             ConfigError: The model lacks a token.
@@ -287,18 +359,22 @@ class TextGenerator:
             (output,) = model.compute_outputs([Microbatch(*sequences.take([0]))], self._make_config(None), None)
             assert output.losses is not None
             targets = sequences.targets[sequences.targets != IGNORED]
-            yield from zip(targets.tolist(), output.losses.tolist(), strict=True)
+            yield list(zip(targets.tolist(), output.losses.tolist(), strict=True))
+        del model
+        gc.collect()  # This frees the model, as in `generate`.
 
-    def open_prompt(self, text: str, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
-        """Return a user's message for `answer`, with the columns for `reset`. It adopts the format of these tools.
+    def open_prompt(self, prompt: Prompt, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
+        """Return a prompt for `answer`, with the columns for `reset`. It adopts the format of these tools.
 
         Raises:
-            ConfigError: The chat template cannot show the tools.
+            ConfigError: The chat template cannot show the tools, or the last message is not the user's.
         """
-        chat = ChatExample((Message("user", text),), environment.spec.schemas)
-        self.tool_format = detect_tool_format(self.encoder, chat.tools, {})
+        self.tool_format = detect_tool_format(self.encoder, environment.spec.schemas, {})
+        with _prompt_errors(prompt):
+            chat = replace(_read_chat(prompt), tools=environment.spec.schemas)
+            tokens = encode_open_prompt(self.encoder, chat)
         row = replace(chat_as_row(chat.messages, None), columns=columns, location="the columns of --row")
-        return Sample(encode_open_prompt(self.encoder, chat), text, answer="", num_answer_tokens=0, row=row)
+        return Sample(tokens, chat.messages[-1].content, answer="", num_answer_tokens=0, row=row)
 
     def _plan_sampling(self, lengths: Sequence[int], max_tokens: int, temperature: float) -> SamplingSection:
         if not isinstance(temperature, int | float) or not (temperature == 0 or temperature >= _MIN_TEMPERATURE):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+import random
+from collections import Counter
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, Final
 
 from sentinel_market.engine.config.fields import require_names, validate_values
 from sentinel_market.engine.config.metrics import average_metrics
@@ -20,13 +23,15 @@ from sentinel_market.train.data.loading.sources import Data, DataSource, open_so
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.prepare import Sample, find_tool_format, make_samples
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.data.tokenization.documents import Document
+from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import count_token_bytes, load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.truncation import cut_texts, truncate_examples
-from sentinel_market.train.evaluation.generation import Answers, TextGenerator
-from sentinel_market.train.evaluation.samples import answer_device, check_metrics, max_answer_tokens, measured_samples
+from sentinel_market.train.evaluation.generation import Answers, Prompt, TextGenerator, split_episodes
+from sentinel_market.train.evaluation.pairs import holds_pairs, measure_pairs
+from sentinel_market.train.evaluation.progress import ProgressCounter
+from sentinel_market.train.evaluation.samples import answer_device, check_metrics, max_answer_tokens
 from sentinel_market.train.evaluation.task_metrics import name_graders, score_answers
 from sentinel_market.train.keywords import require_model_name
 from sentinel_market.train.options import (
@@ -36,28 +41,37 @@ from sentinel_market.train.options import (
     ONLY_FOR_GRPO,
     TrainOptions,
 )
-from sentinel_market.train.output.record import RECORD_FILE, RunSources
+from sentinel_market.train.output.record import RECORD_FILE, RunSources, read_record
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion
+from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
-from sentinel_market.utils.text import format_count, shorten
+from sentinel_market.utils.text import escape_controls, format_count, shorten
+
+_TERMINAL: Final = Terminal(use_stderr=True)
+_GroupScores = list[dict[str, float]]
+"""For each answer to one row, its scores by name."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation:
-    """A model's measurements on a dataset.
+    """A model's measurements on a dataset. `str` gives the report of `sentinel evaluate`.
 
     Attributes:
-        loss: The mean cross-entropy of a target token, in nats. It is None if rewards were measured instead.
-        perplexity: The exponential of the loss.
+        loss: The mean cross-entropy of a target token, in nats, or the DPO loss of a preference pair. It is None if
+            metrics or rewards were measured instead.
+        perplexity: The exponential of the cross-entropy.
         bits_per_byte: The cross-entropy in bits for each UTF-8 byte of the targets, without special tokens. Unlike the
             loss, it compares models with different tokenizers.
         tokens: The number of target tokens. In a chat, only the answers count.
         seq_len: The length at which texts were split and examples truncated.
         metrics: The mean score of each metric that has scored an answer, by name. With rewards, also
-            `reward`, `reward/best_of_N` for N samples of each row, and the metrics of episodes.
+            `reward`, `reward/best_of_N` for N samples of each row, and the metrics of episodes. Preference pairs have
+            TRL's `rewards/*` and `logps/*`.
+        rows: The number of rows in the data, including dropped ones. It is None if `tokens` has stopped the reading.
+        scored_rows: The number of rows on which `loss` and each metric were measured, by name.
         notes: Sentences on the rows that were truncated or left out.
     """
 
@@ -67,12 +81,34 @@ class Evaluation:
     tokens: int = 0
     seq_len: int = 0
     metrics: dict[str, float]
+    rows: int | None
+    scored_rows: dict[str, int]
     notes: list[str]
+
+    def __str__(self) -> str:
+        lines = list(self.notes)
+        if self.tokens:
+            lines.append(
+                f"Loss {self.loss:.4f}, perplexity {self.perplexity:.2f}, on {self._describe_rows('loss')}: "
+                f"{self.tokens:,} tokens in sequences of up to {self.seq_len}."
+            )
+        elif self.loss is not None:
+            lines.append(f"DPO loss {self.loss:.4f} on {self._describe_rows('loss')}")
+        if self.bits_per_byte is not None:
+            lines.append(f"Bits per byte: {self.bits_per_byte:.4f}")
+        for name, score in self.metrics.items():
+            lines.append(f"Metric {escape_controls(name)}: {score:.4g} on {self._describe_rows(name)}")
+        return "\n".join(lines)
+
+    def _describe_rows(self, name: str) -> str:
+        if self.rows is None:
+            return f"only the first {format_count(self.scored_rows[name], 'row')}"
+        return f"{self.scored_rows[name]:,} of {format_count(self.rows, 'row')}"
 
 
 def generate_text(
     folder: str | Path,
-    prompt: str,
+    prompt: Prompt,
     *,
     max_tokens: int | None = None,
     temperature: float | None = None,
@@ -84,8 +120,8 @@ def generate_text(
 ) -> Completion:
     """Answer a prompt, continue a text, or play an episode. See `sentinel_market.generate`."""
     require_names(unknown, ())
-    if not isinstance(prompt, str):
-        raise ConfigError(f"the prompt is {prompt!r:.80}; pass one string")
+    if not isinstance(prompt, str | list | tuple):
+        raise ConfigError(f"the prompt is {prompt!r:.80}; pass one string, or a list of messages")
     options = TrainOptions(max_tokens=max_tokens, device=device)  # This validates both.
     environment = load_environment(environment_factory, tools or ())
     generator = TextGenerator.from_result(expand_path(require_model_name(folder)), device=answer_device(options))
@@ -100,7 +136,7 @@ def generate_text(
     (completion,) = generator.generate([generator.prompt(prompt)], max_tokens or 200, temperature)
     if generator.source.chat:
         return completion
-    return replace(completion, answer=completion.text, reasoning="", transcript=prompt + completion.text)
+    return replace(completion, answer=completion.text, reasoning="", transcript=f"{prompt}{completion.text}")
 
 
 def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> Evaluation:
@@ -108,8 +144,8 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     require_names(values, EVALUATE_OPTIONS)
     grpo = validate_values(TrainOptions, {name: values[name] for name in values.keys() & ONLY_FOR_GRPO})
     options = TrainOptions(**{name: values[name] for name in values.keys() - grpo})
-    if grpo and options.tokens:
-        raise ConfigError("--tokens limits the loss, and no reward; use --metric-examples")
+    if options.tokens and (grpo or options.metrics or options.metric_examples):
+        raise ConfigError(f"--tokens {options.tokens} only stops a loss early; remove it, and use --metric-examples")
     source = open_source(data)
     generator = _load_generator(require_model_name(model), answer_device(options))
     if options.chat_template:
@@ -117,46 +153,172 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
         generator = replace(generator)  # The encoder and the stop tokens follow the template.
     if grpo or (generator.sampling and not options.tokens):
         return _evaluate_rewards(generator, source, options, grpo)
-    column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion)
-    seq_len = min(options.seq_len or generator.model.seq_len or 2048, generator.max_length)
 
-    report = DataReport(left_out=source.left_out)
-    rows = encode_files(
-        source.name, source.evaluation_files, column_map=column_map, encoder=generator.encoder, report=report
-    )
-    first_rows: list[EncodedRow] = []
-    notes: list[str] = []
-    metrics: dict[str, float] = {}
+    pairs = holds_pairs(source.evaluation_files, options)
+    column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion, pairs=pairs)
+    data_rows = _Rows(source, column_map, generator, options=options)
     if options.metrics:
-        first_rows = list(islice(rows, options.metric_examples))
-        samples = make_samples([row.group for row in first_rows], generator.encoder, pairs=False)
-        notes = check_metrics(generator.model, samples, options, may_call=True)
-        metrics = _measure_metrics(generator, measured_samples(generator.model, samples, options), options)
+        return _evaluate_metrics(generator, data_rows, options)
+    if pairs:
+        return _evaluate_pairs(generator, data_rows, options, folder=expand_path(require_model_name(model)))
+    return _evaluate_loss(generator, data_rows, options)
 
-    documents = _truncate_rows(chain(first_rows, rows), seq_len, report)
+
+class _Rows:
+    """The rows to evaluate, with the report on those that are changed or dropped."""
+
+    def __init__(
+        self, source: DataSource, column_map: ColumnMap, generator: TextGenerator, *, options: TrainOptions
+    ) -> None:
+        self.report = DataReport(left_out=source.left_out)
+        self.are_pairs = column_map.pairs
+        self._options = options
+        self._rows = encode_files(
+            source.name, source.evaluation_files, column_map=column_map, encoder=generator.encoder, report=self.report
+        )
+
+    def read(self) -> Generator[EncodedRow, None, None]:
+        """Yield all rows, or a seeded sample of `metric_examples`. The report is complete when this ends or closes."""
+        limit = self._options.metric_examples
+        if limit is None:
+            yield from self._rows
+            return
+        # The rows with the lowest random keys are a uniform sample, and only they stay in memory.
+        keys = random.Random(self._options.seed)
+        sample = heapq.nsmallest(limit, enumerate(self._read_with_progress()), key=lambda _: keys.random())
+        for _, row in sorted(sample):
+            yield row
+
+    def _read_with_progress(self) -> Iterator[EncodedRow]:
+        progress = ProgressCounter("rows read", None, _TERMINAL.print)
+        for row in self._rows:
+            yield row
+            progress.advance()
+
+    def list_notes(self) -> list[str]:
+        """Return the sentences on the rows that were not measured as they are."""
+        notes = self.report.remarks()
+        limit = self._options.metric_examples
+        if limit and limit < self.report.rows:
+            notes.append(
+                f"This is a random sample of {limit:,} of {self.report.rows:,} rows, with seed {self._options.seed}."
+            )
+        return notes
+
+
+def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions) -> Evaluation:
+    """Measure the cross-entropy of the target tokens."""
+    seq_len = min(options.seq_len or generator.model.seq_len or 2048, generator.max_length)
+    num_rows = 0
+
+    def truncate(stream: Iterable[EncodedRow]) -> Iterator[Document]:
+        nonlocal num_rows
+        for row in stream:
+            try:
+                groups = truncate_examples("", [row], seq_len, max_seq_len=seq_len, report=rows.report)
+            except ConfigError:  # The row is dropped, which the report shows.
+                continue
+            num_rows += 1
+            for group in cut_texts(groups, seq_len):
+                yield from group.documents
+
     token_bytes = count_token_bytes(generator.tokenizer)
-    total = text_total = 0.0
+    progress = ProgressCounter("tokens", options.tokens, _TERMINAL.print)
+    total_loss = text_loss = 0.0
     tokens = text_bytes = 0
-    for token, token_loss in islice(generator.compute_losses(documents), options.tokens):
-        total += token_loss
-        tokens += 1
-        if token_bytes.get(token):
-            text_total += token_loss
-            text_bytes += token_bytes[token]
-    rows.close()  # This completes the report.
+    with closing(rows.read()) as stream:
+        targets = chain.from_iterable(generator.compute_losses(truncate(stream)))
+        for token, token_loss in islice(targets, options.tokens):
+            total_loss += token_loss
+            tokens += 1
+            if token_bytes.get(token):  # A special token has no bytes.
+                text_loss += token_loss
+                text_bytes += token_bytes[token]
+            progress.advance()
     if not tokens:
         raise ConfigError(f"every prompt is longer than {seq_len} tokens; raise --seq-len")
-    loss = total / tokens
-    perplexity = math.exp(min(loss, 700))  # The loss of a diverged model would overflow.
+
+    notes = rows.list_notes()
+    has_stopped = tokens == options.tokens
+    if has_stopped:
+        notes.append("--tokens reads only the beginning of the data. --metric-examples takes a random sample.")
+    loss = total_loss / tokens
     return Evaluation(
         loss=loss,
-        perplexity=perplexity,
-        bits_per_byte=text_total / math.log(2) / text_bytes if text_bytes else None,
+        perplexity=math.exp(min(loss, 700)),  # The loss of a diverged model would overflow.
+        bits_per_byte=text_loss / math.log(2) / text_bytes if text_bytes else None,
         tokens=tokens,
         seq_len=seq_len,
-        metrics=metrics,
-        notes=notes + report.remarks(),
+        metrics={},
+        rows=None if has_stopped else rows.report.rows,
+        scored_rows={"loss": num_rows},
+        notes=notes,
     )
+
+
+def _evaluate_pairs(generator: TextGenerator, rows: _Rows, options: TrainOptions, *, folder: Path) -> Evaluation:
+    """Measure the implicit rewards of preference pairs. Truncation could remove their difference, so none is cut."""
+    if options.tokens:
+        raise ConfigError(f"--tokens {options.tokens} cannot limit preference pairs; use --metric-examples")
+    seq_len = min(options.seq_len or generator.max_length, generator.max_length)
+    pairs = []
+    for row in rows.read():
+        if all(len(side) <= seq_len for side in row.group.documents):
+            pairs.append(row.group)
+        else:
+            rows.report.drop(f"a side of the pair is longer than {seq_len} tokens", row.group.location)
+    if not pairs:
+        raise ConfigError(f"every pair has a side of over {seq_len} tokens; raise --seq-len, or shorten the pairs")
+
+    record = read_record(folder) if (folder / RECORD_FILE).exists() else None
+    metrics, note = measure_pairs(generator, record, pairs, terminal=_TERMINAL)
+    scored_rows = dict.fromkeys(metrics, len(pairs))
+    loss = metrics.pop("loss", None)
+    notes = [*rows.list_notes(), note]
+    return Evaluation(
+        loss=loss, seq_len=seq_len, metrics=metrics, rows=rows.report.rows, scored_rows=scored_rows, notes=notes
+    )
+
+
+def _evaluate_metrics(generator: TextGenerator, rows: _Rows, options: TrainOptions) -> Evaluation:
+    """Score a greedy answer to each row against its first answer, or against the chosen answer of a pair."""
+    groups = []
+    for row in rows.read():
+        group = row.group
+        if group.is_text:
+            rows.report.drop("it has no prompt to answer", group.location)
+            continue
+        if not rows.are_pairs and _count_answers(group) > 1:
+            rows.report.notes["only the first answer of the chat is scored"] += 1
+        groups.append(replace(group, documents=group.documents[:1]))
+    samples = _make_answerable_samples(generator, groups, rows.report)
+    notes = check_metrics(generator.model, samples, options, may_call=True)
+    graders = name_graders(load_graders(options.metrics))
+    max_tokens = max_answer_tokens(generator.sampling, samples, options)
+    scores, answer_notes = _answer_and_score(generator, samples, graders, max_tokens=max_tokens)
+    return _summarize_scores(scores, rows, notes + answer_notes)
+
+
+def _count_answers(group: DocumentGroup) -> int:
+    """Count the spans of target tokens."""
+    count = 0
+    for document in group.documents:
+        is_start = document.learned[1:] & ~document.learned[:-1]
+        count += int(is_start.sum())
+    return count
+
+
+def _make_answerable_samples(generator: TextGenerator, groups: list[DocumentGroup], report: DataReport) -> list[Sample]:
+    """Return a sample for each group of one document, unless its prompt leaves no room for an answer."""
+    samples = []
+    for group, sample in zip(groups, make_samples(groups, generator.encoder, pairs=False), strict=True):
+        if len(sample.prompt_tokens) < generator.max_length:
+            samples.append(sample)
+        else:
+            report.drop(f"the prompt fills the model's context of {generator.max_length} tokens", group.location)
+    if groups and not samples:
+        raise ConfigError(f"every prompt fills the model's context of {generator.max_length} tokens; shorten them")
+    return samples
 
 
 def _evaluate_rewards(
@@ -165,58 +327,108 @@ def _evaluate_rewards(
     """Score a model's answers or episodes as GRPO would. `grpo` has the options of GRPO that the user has given."""
     environment = load_environment(grpo.get("environment_factory"), grpo.get("tools", ()))
     _require_environment(generator, environment)
-    rewards = load_graders(grpo.get("rewards", ()))
-    if generator.sampling and all(grader.reward.is_python for grader in rewards):
-        trained = generator.sampling.rewards
-        functions = ", ".join(str(reward) for reward in trained if reward.is_python and not reward.is_get_reward)
-        if functions and not (rewards or options.metrics):
-            raise ConfigError(f"a result holds no code; name {shorten(functions)} with --reward")
-        rewards += tuple(Grader(reward) for reward in trained if not reward.is_python)
-    rewards += environment.graders if environment else ()
+    rewards = _choose_rewards(generator, load_graders(grpo.get("rewards", ())), options)
+    if environment:
+        rewards += environment.graders
     graders = name_graders(rewards + load_graders(options.metrics))
     if not graders:
         raise ConfigError("nothing scores the answers; add --reward FILE.py:FUNCTION, or e.g. --reward number")
 
-    samples, notes = _read_prompts(generator, source, options, environment)
-    notes += check_metrics(
-        generator.model,
-        samples,
-        replace(options, metrics=[grader.reward for grader in graders.values()]),
-        may_call=False,
-    )
-    if "max_tool_calling_iterations" in grpo:
-        generator.max_tool_calling_iterations = grpo["max_tool_calling_iterations"]
-    max_tokens = options.max_tokens or _default_max_tokens(generator, environment)
-    group_size = grpo.get("group_size", 1)
-    temperature = grpo.get("temperature", 1 if group_size > 1 else 0)
-    scores: list[dict[str, float]] = []
-    for _ in range(group_size):
-        with generator.answer(samples, environment, max_tokens, temperature=temperature) as answers:
-            scores += _score_rows(graders, rewards, samples, answers)
-
-    metrics = dict(average_metrics(scores))
-    if group_size > 1 and "reward" in metrics:
-        groups = [
-            [row["reward"] for row in scores[start :: len(samples)] if "reward" in row] for start in range(len(samples))
-        ]
-        metrics[f"reward/best_of_{group_size}"] = fmean(max(group) for group in groups if group)
-    notes.append(f"Scored {format_count(len(scores), 'answer')} to {format_count(len(samples), 'row')}.")
-    return Evaluation(metrics=metrics, notes=notes)
-
-
-def _read_prompts(
-    generator: TextGenerator, source: DataSource, options: TrainOptions, environment: LoadedEnvironment | None
-) -> tuple[list[Sample], list[str]]:
-    """Return the first rows as GRPO reads them, with notes. The generator adopts the format of their tools."""
     column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion, prompts=True)
     column_map = replace(column_map, has_code=True, environment=environment.spec if environment else None)
-    report = DataReport(left_out=source.left_out)
-    encoder = generator.encoder
-    rows = encode_files(source.name, source.evaluation_files, column_map=column_map, encoder=encoder, report=report)
-    with closing(rows):
-        groups = [row.group for row in islice(rows, options.metric_examples)]
-    generator.tool_format = find_tool_format(groups, encoder, column_map)
-    return make_samples(groups, encoder, pairs=False), report.remarks()
+    rows = _Rows(source, column_map, generator, options=options)
+    groups = [row.group for row in rows.read()]
+    generator.tool_format = find_tool_format(groups, generator.encoder, column_map)
+    samples = _make_answerable_samples(generator, groups, rows.report)
+    all_metrics = [grader.reward for grader in graders.values()]
+    notes = check_metrics(generator.model, samples, replace(options, metrics=all_metrics), may_call=False)
+
+    if "max_tool_calling_iterations" in grpo:
+        generator.max_tool_calling_iterations = grpo["max_tool_calling_iterations"]
+    group_size = grpo.get("group_size", 1)
+    scores, answer_notes = _answer_and_score(
+        generator,
+        samples,
+        graders,
+        max_tokens=options.max_tokens or _default_max_tokens(generator, environment),
+        rewards=rewards,
+        environment=environment,
+        group_size=group_size,
+        temperature=grpo.get("temperature", 1 if group_size > 1 else 0),
+    )
+    return _summarize_scores(scores, rows, notes + answer_notes)
+
+
+def _choose_rewards(generator: TextGenerator, given: tuple[Grader, ...], options: TrainOptions) -> tuple[Grader, ...]:
+    """Add the built-in rewards of a GRPO result to the user's, unless the user has named a built-in reward."""
+    if not generator.sampling or not all(grader.reward.is_python for grader in given):
+        return given
+    trained = generator.sampling.rewards
+    functions = [str(reward) for reward in trained if reward.is_python and not reward.is_get_reward]
+    if functions and not (given or options.metrics):
+        raise ConfigError(f"a result holds no code; name {shorten(', '.join(functions))} with --reward")
+    return given + tuple(Grader(reward) for reward in trained if not reward.is_python)
+
+
+def _answer_and_score(
+    generator: TextGenerator,
+    samples: list[Sample],
+    graders: Mapping[str, Grader],
+    *,
+    max_tokens: int,
+    rewards: Collection[Grader] = (),
+    environment: LoadedEnvironment | None = None,
+    group_size: int = 1,
+    temperature: float = 0.0,
+) -> tuple[list[_GroupScores], list[str]]:
+    """Answer each sample `group_size` times. Return the scores of each, and notes on cut-off and unscored answers."""
+    num_answers = group_size * len(samples)
+    progress = ProgressCounter("answers", num_answers, _TERMINAL.print)
+    groups: list[_GroupScores] = [[] for _ in samples]
+    num_cut_off = 0
+    num_scored: Counter[str] = Counter()
+    for _ in range(group_size):
+        for part in split_episodes(len(samples), environment):
+            with generator.answer(
+                samples[part],
+                environment,
+                max_tokens,
+                temperature=temperature,
+                first_seed=part.start,
+                advance=progress.advance,
+            ) as answers:
+                part_scores = _score_rows(graders, rewards, samples[part], answers)
+            num_cut_off += sum(not completion.finished for completion in answers.completions)
+            for group, scores in zip(groups[part], part_scores, strict=True):
+                group.append(scores)
+                num_scored.update(scores.keys())
+
+    notes = []
+    if num_cut_off:
+        notes.append(f"{num_cut_off:,} of {num_answers:,} answers were cut off; --max-tokens is {max_tokens}.")
+    for name in graders:
+        if num_scored[name] < num_answers:
+            notes.append(f"{escape_controls(name)} has scored only {num_scored[name]:,} of {num_answers:,} answers.")
+    return groups, notes
+
+
+def _summarize_scores(groups: list[_GroupScores], rows: _Rows, notes: list[str]) -> Evaluation:
+    """Average each metric over the answers that it has scored, and count their rows."""
+    metrics = dict(average_metrics(list(chain.from_iterable(groups))))
+    scored_rows = dict.fromkeys(metrics, 0)
+    best_rewards = []
+    for group in groups:
+        for name in set(chain.from_iterable(group)):
+            scored_rows[name] += 1
+        rewards = [scores["reward"] for scores in group if "reward" in scores]
+        if rewards:
+            best_rewards.append(max(rewards))
+    group_size = len(groups[0])
+    if group_size > 1 and best_rewards:
+        name = f"reward/best_of_{group_size}"
+        metrics[name] = fmean(best_rewards)
+        scored_rows[name] = len(best_rewards)
+    return Evaluation(metrics=metrics, rows=rows.report.rows, scored_rows=scored_rows, notes=rows.list_notes() + notes)
 
 
 def _score_rows(
@@ -225,10 +437,12 @@ def _score_rows(
     """Return each answer's scores by name, the weighted sum of its `rewards`, and the batch's metrics."""
     rows: list[dict[str, float]] = [{} for _ in samples]
     for name, grader in graders.items():
+        # The weighted sum is called "reward", so a function of that name gets a prefix.
+        key = "rewards/reward" if rewards and name == "reward" else name
         for index, score in score_answers(grader, samples, answers).items():
             if grader in rewards:
                 rows[index]["reward"] = rows[index].get("reward", 0) + grader.reward.weight * score
-            rows[index][f"rewards/{name}" if rewards and name == "reward" else name] = score
+            rows[index][key] = score
     return [row | answers.metrics for row in rows]
 
 
@@ -264,17 +478,3 @@ def _load_generator(name: str, device: str) -> TextGenerator:
         stop_ids=saved_stop_ids(folder),
         device=device,
     )
-
-
-def _truncate_rows(rows: Iterable[EncodedRow], seq_len: int, report: DataReport) -> Iterator[Document]:
-    for row in rows:
-        with suppress(ConfigError):  # The row is dropped, which the report shows.
-            groups = truncate_examples("", [row], seq_len, max_seq_len=seq_len, report=report)
-            for group in cut_texts(groups, seq_len):
-                yield from group.documents
-
-
-def _measure_metrics(generator: TextGenerator, samples: list[Sample], options: TrainOptions) -> dict[str, float]:
-    max_tokens = max_answer_tokens(generator.sampling, samples, options)
-    with generator.answer(samples, None, max_tokens) as answers:
-        return dict(average_metrics(_score_rows(name_graders(load_graders(options.metrics)), (), samples, answers)))

@@ -1,23 +1,21 @@
-"""The progress of a run, and the lines that report its changes."""
+"""The progress of a run or an evaluation, and the lines that report its changes."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.train.evaluation.groups import (
-    SampledGroup,
-    warn_of_entropy_collapse,
-    warn_of_episodes,
-    warn_of_flat_rewards,
-)
+from sentinel_market.train.evaluation.groups import SampledGroup
+from sentinel_market.train.output.run_warnings import warn_of_sampling
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")
+_MAX_SILENT_SECONDS: Final = 30.0
+_MIN_ITEMS_PER_LINE: Final = 100
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,12 +95,7 @@ def add_metrics(
     if spec.training.sampling is None:
         loss = newest.get("loss")
         return replace(progress, loss=loss, perplexity=spec.training.perplexity(loss))
-    notes = (
-        *progress.notes,
-        *warn_of_episodes(metrics.values()),
-        *warn_of_flat_rewards(metrics, steps_before=before),
-        *warn_of_entropy_collapse(metrics),
-    )
+    notes = (*progress.notes, *warn_of_sampling(metrics, steps_before=before))
     return replace(progress, reward=newest.get("reward"), notes=notes)
 
 
@@ -125,13 +118,46 @@ def _describe_validation(point: ValidationPoint) -> str:
     when = f"after step {point.steps}" if point.steps else "before training"
     if point.value is None:
         return f"no validation result {when}, because {point.error or 'the rewards skipped every completion'}"
-    ranked = "" if point.accuracy is None else f", {100 * point.accuracy:.0f} % of the pairs ranked correctly"
-    sources = ", ".join("none" if loss is None else f"{loss:.3f}" for loss in point.source_losses)
-    return f"validation {_describe_value(point)} {when}{ranked}" + (f" (by source: {sources})" if sources else "")
+    line = f"validation {_describe_value(point)} {when}"
+    # Before training, the model is its own reference, so every pair is a tie.
+    if point.accuracy is not None and point.steps:
+        line += f", {100 * point.accuracy:.0f} % of the pairs ranked correctly"
+    if point.source_losses:
+        losses = ["none" if loss is None else f"{loss:.3f}" for loss in point.source_losses]
+        line += f" (by source: {', '.join(losses)})"
+    return line
 
 
 def _describe_value(measured: TrainProgress | ValidationPoint) -> str:
     return f"{'loss' if measured.reward is None else 'reward'} {measured.value:.3f}"
+
+
+class ProgressCounter:
+    """Prints a line such as "400/1,319 answers" after each tenth of a large evaluation, and after 30 silent seconds.
+
+    Args:
+        total: The number of items, or None for a stream.
+    """
+
+    def __init__(self, unit: str, total: int | None, announce: Callable[[str], None]) -> None:
+        self._unit = unit
+        self._total = total
+        self._announce = announce
+        self._done = 0
+        self._printed = 0
+        self._printed_at = time.monotonic()
+
+    def advance(self, count: int = 1) -> None:
+        """Count finished items, and print a line if one is due."""
+        self._done += count
+        is_due = time.monotonic() - self._printed_at > _MAX_SILENT_SECONDS
+        if self._total:
+            is_due |= self._done - self._printed >= max(_MIN_ITEMS_PER_LINE, self._total / 10)
+        if is_due:
+            of_total = f"/{self._total:,}" if self._total else ""
+            self._announce(f"{self._done:,}{of_total} {self._unit}")
+            self._printed = self._done
+            self._printed_at = time.monotonic()
 
 
 class PaceEstimator:

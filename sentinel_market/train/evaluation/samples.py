@@ -35,7 +35,7 @@ def is_slow_to_generate(model: ModelSection, options: TrainOptions) -> bool:
 
 
 def measured_samples(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[Sample]:
-    """Return the validation examples on which the metrics are measured."""
+    """Return the validation examples on which the metrics are measured. They come in a seeded random order."""
     usable = [sample for sample in samples if sample.has_prompt and len(sample.prompt_tokens) < max_seq_len(model)]
     return usable[: options.metric_examples]
 
@@ -54,11 +54,16 @@ def choose_answered(model: ModelSection, samples: Sequence[Sample], options: Tra
 
 def choose_varied(references: Sequence[str], count: int) -> list[int]:
     """Return the indices of `count` reference answers. An answer is repeated only if there are too few others."""
-
-    def is_repeat(index: int) -> bool:
-        return references.index(references[index]) < index
-
-    return sorted(range(len(references)), key=is_repeat)[:count]
+    seen = set()
+    firsts = []
+    repeats = []
+    for index, reference in enumerate(references):
+        if reference in seen:
+            repeats.append(index)
+        else:
+            firsts.append(index)
+        seen.add(reference)
+    return (firsts + repeats)[:count]
 
 
 def max_answer_tokens(sampling: SamplingSection | None, samples: Sequence[Sample], options: TrainOptions) -> int:
@@ -77,7 +82,8 @@ def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: T
     """Return the bytes that answering these samples takes on the device. Raises the errors of `plan_generation`."""
     if not samples:
         return 0
-    device, lengths = answer_device(options), [len(sample.prompt_tokens) for sample in samples]
+    device = answer_device(options)
+    lengths = [len(sample.prompt_tokens) for sample in samples]
     max_tokens = max_answer_tokens(spec.training.sampling, samples, options)
     precision = choose_precision(spec, device)
     return plan_generation(spec.model, lengths, max_tokens, device=device, precision=precision).device_bytes

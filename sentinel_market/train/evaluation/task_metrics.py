@@ -9,7 +9,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
@@ -21,7 +21,8 @@ from sentinel_market.engine.models.base_model import missing_disk_bytes, require
 from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.evaluation.generation import Answers, TextGenerator
+from sentinel_market.train.evaluation.generation import Answers, TextGenerator, split_episodes
+from sentinel_market.train.evaluation.progress import ProgressCounter
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
     answer_device,
@@ -89,7 +90,7 @@ def evaluate_result(
         start_blobs: The checkpoint from which it started, if that is not the base model. It is read only if needed.
         graders: Its rewards, which score the answers too.
         environment: Its environment, in which each answer is then a whole episode.
-        announce: It gets a line for the user before the answers are generated, which can take minutes.
+        announce: It gets the lines of progress.
 
     Returns:
         The answers. Without metrics there are only a few, and none if they would take long, need a download of the
@@ -101,6 +102,7 @@ def evaluate_result(
             that a function has failed.
     """
     record = read_record(folder)
+    total_examples = sum(sample.has_prompt for sample in samples)
     try:
         samples = choose_answered(record.spec.model, samples, options)
         require_answer_memory(record.spec, samples, options)
@@ -115,42 +117,38 @@ def evaluate_result(
         return []  # A few sample answers are not worth downloading the base model.
     announce(f"Answering {format_count(len(samples), 'validation prompt')} before and after training ...")
 
-    generator = TextGenerator.from_result(folder, device=answer_device(options))
-    max_tokens = max_answer_tokens(generator.sampling, samples, options)
+    progress = ProgressCounter("answers", 2 * len(samples), announce)
+    max_tokens = max_answer_tokens(record.spec.training.sampling, samples, options)
+    start_blobs = list(start_blobs)
 
-    with ExitStack() as stack:
-        after = stack.enter_context(generator.answer(samples, environment, max_tokens))
-        generator.weights = torch.empty(0)  # The open context would keep the trained weights in memory.
-        generator = _starting_model(generator, record, start_blobs)
-        before = stack.enter_context(generator.answer(samples, environment, max_tokens))
-        return _score_and_save(folder, samples, (before, after), record=record, graders=graders, options=options)
+    def answer(generator: TextGenerator, part: slice) -> AbstractContextManager[Answers]:
+        return generator.answer(samples[part], environment, max_tokens, first_seed=part.start, advance=progress.advance)
 
-
-def _score_and_save(
-    folder: Path,
-    samples: Sequence[Sample],
-    answers: tuple[Answers, Answers],
-    *,
-    record: RunRecord,
-    graders: Sequence[Grader],
-    options: TrainOptions,
-) -> list[AnswerComparison]:
-    before, after = answers
-    state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
-    comparisons = list(map(_compare, samples, before.completions, after.completions))
     metric_graders = name_graders(load_graders(options.metrics))
-    metrics: tuple[TaskMetric, ...] = ()
+    all_graders = name_graders(graders) | metric_graders
+    state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
+    comparisons: list[AnswerComparison] = []
+    metrics = []
     try:
-        for name, grader in (name_graders(graders) | metric_graders).items():
-            first = score_answers(grader, samples, before, state)
-            second = score_answers(grader, samples, after, state)
-            for index in first.keys() & second:
-                comparisons[index].scores[name] = first[index], second[index]
-        metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
+        for part in split_episodes(len(samples), environment):
+            generator = TextGenerator.from_result(folder, device=answer_device(options))
+            with ExitStack() as stack:
+                after = stack.enter_context(answer(generator, part))
+                generator.weights = torch.empty(0)  # The open context would keep the trained weights in memory.
+                generator = _starting_model(generator, record, start_blobs)
+                before = stack.enter_context(answer(generator, part))
+                comparisons += map(_compare, samples[part], before.completions, after.completions)
+                for name, grader in all_graders.items():
+                    scores_before = score_answers(grader, samples[part], before, state)
+                    scores_after = score_answers(grader, samples[part], after, state)
+                    for index in scores_before.keys() & scores_after:
+                        comparisons[part.start + index].scores[name] = scores_before[index], scores_after[index]
+        for name, grader in metric_graders.items():
+            metrics.append(_average(name, grader.reward, comparisons, total_examples=total_examples))
     finally:  # If a function fails, the user can still score the answers.
-        if metric_graders or record.spec.training.sampling:
+        if comparisons and (metric_graders or record.spec.training.sampling):
             lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
-            add_evaluation(folder, metrics, samples="".join(lines))
+            add_evaluation(folder, tuple(metrics), samples="".join(lines))
     return comparisons
 
 
@@ -170,7 +168,8 @@ def score_answers(
 
 def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparison]:
     """Return a few comparisons to print."""
-    return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
+    references = [comparison.expected for comparison in comparisons]
+    return [comparisons[index] for index in choose_varied(references, SAMPLES_SHOWN)]
 
 
 def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Iterable[Blob]) -> TextGenerator:
@@ -198,6 +197,7 @@ def name_graders(graders: Sequence[Grader]) -> dict[str, Grader]:
 
 
 def _compare(sample: Sample, before: Completion, after: Completion) -> AnswerComparison:
+    answers = {"before": before, "after": after}
     return AnswerComparison(
         prompt=sample.prompt,
         expected=sample.answer,
@@ -205,16 +205,23 @@ def _compare(sample: Sample, before: Completion, after: Completion) -> AnswerCom
         after=after.transcript or after.answer,
         chats=(before.messages, after.messages),
         reasoning=(before.reasoning, after.reasoning),
-        cut_off=tuple(name for name, answer in (("before", before), ("after", after)) if not answer.finished),
+        cut_off=tuple(name for name, answer in answers.items() if not answer.finished),
     )
 
 
-def _average(name: str, metric: Reward, comparisons: Sequence[AnswerComparison]) -> TaskMetric:
+def _average(name: str, metric: Reward, comparisons: Sequence[AnswerComparison], *, total_examples: int) -> TaskMetric:
     scored = [item for item in comparisons if name in item.scores]
     if not scored:
-        return TaskMetric(name=name, examples=0, before=0.0, after=0.0)
-    before, after = zip(*(item.scores[name] for item in scored), strict=True)
+        return TaskMetric(name=name, examples=0, total_examples=total_examples, before=0.0, after=0.0)
     # The majority baseline is the score of a model that always gives the most common reference answer.
     most_common = max(Counter(item.expected for item in scored).values())
     majority = most_common / len(scored) if most_common > 1 and metric.needs_reference else 0.0
-    return TaskMetric(name=name, examples=len(scored), before=fmean(before), after=fmean(after), majority=majority)
+    return TaskMetric(
+        name=name,
+        examples=len(scored),
+        total_examples=total_examples,
+        cut_off=sum("after" in item.cut_off for item in scored),
+        before=fmean(item.scores[name][0] for item in scored),
+        after=fmean(item.scores[name][1] for item in scored),
+        majority=majority,
+    )

@@ -13,6 +13,7 @@ from sentinel_market.engine.models.adapters import get_experts
 from sentinel_market.engine.models.architecture import get_meta_model, max_seq_len
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord
+from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import loads_with_wrapper
 from sentinel_market.utils.text import escape_controls
 
@@ -87,7 +88,7 @@ def model_card(record: RunRecord) -> str:
         metadata="\n".join(metadata),
         name=record.spec.name,
         licence=_LICENCE_NOTE if model.is_pretrained else "",
-        warnings="\n\n".join(f"**Warning.** {warning}" for warning in record.warnings),
+        warnings="\n\n".join(map(_format_warning, bound_warnings(record.warnings))),
         **_loading_fields(model, is_adapter=is_adapter),
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
@@ -161,6 +162,11 @@ def _settings(record: RunRecord) -> dict[str, object]:
     return rows
 
 
+def _format_warning(warning: str) -> str:
+    """Return a line that may come from a stranger's result as a paragraph without HTML, images or disguised links."""
+    return "**Warning.** " + re.sub(r"([\\<\[])", r"\\\1", warning)
+
+
 def _as_code(text: str) -> str:
     """Return untrusted text as inline code for a table cell."""
     return "`" + re.sub(r"[`|]", " ", escape_controls(text)) + "`"
@@ -181,6 +187,8 @@ def _outcomes(record: RunRecord) -> dict[str, str]:
         f"validation {metric_name} after": record.validation_after.value,
     }
     rows = {name: f"{value:.4f}" for name, value in values.items() if value is not None}
+    if record.validation:
+        rows["validated on"] = record.describe_validation_coverage()
     if record.accuracy is not None:
         rows["validation pairs ranked correctly"] = f"{100 * record.accuracy:.0f} %"
     rows |= {f"metric {_as_code(metric.name)}": str(metric) for metric in record.metrics}

@@ -14,6 +14,7 @@ from sentinel_market.engine.config.metrics import EPISODE_ENDS, StepMetrics, Val
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.engine.steps.inputs import training_config
 
+_PAIR_METRICS: Final = ("rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies")
 _COMPLETION_METRICS: Final = ("frac_reward_zero_std", "completions/mean_length", "completions/clipped_ratio", "entropy")
 _AGENT_METRICS: Final = (
     "tools/call_frequency",
@@ -46,7 +47,11 @@ def read_curves(
         step = spec.start.steps + point.steps
         points["eval/loss", step] = point.loss
         points["eval/perplexity", step] = config.perplexity(point.loss)
-        points["eval/accuracy", step] = point.accuracy
+        if point.chosen_reward is not None and point.rejected_reward is not None:
+            points["eval/rewards/chosen", step] = point.chosen_reward
+            points["eval/rewards/rejected", step] = point.rejected_reward
+            points["eval/rewards/margins", step] = point.chosen_reward - point.rejected_reward
+        points["eval/rewards/accuracies", step] = point.accuracy
         points["eval/reward", step] = point.reward
         for number, loss in enumerate(point.source_losses, 1):
             points[f"eval/source_{number}/loss", step] = loss
@@ -56,7 +61,7 @@ def read_curves(
 def _name_curves(spec: TrainSpec) -> dict[str, str]:
     """Return the logged name of each metric of a step. Rewards that share a name get their number too."""
     if spec.training.sampling is None:
-        return {"loss": "loss", "grad_norm": "grad_norm"}
+        return {name: name for name in ("loss", *_PAIR_METRICS, "grad_norm")}
     names = {name: name for name in ("reward", "reward_std", *_COMPLETION_METRICS, *_AGENT_METRICS, "grad_norm")}
     labels = [re.sub(r"\W", "", reward.name.replace(".", "_")) for reward in spec.training.sampling.rewards]
     for index, label in enumerate(labels):

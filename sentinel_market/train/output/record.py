@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import operator
 import shlex
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 from blake3 import blake3
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.engine.config.spec import Digest, ModelSection, StartSection, TrainSpec
@@ -24,10 +25,14 @@ BEST_FOLDER: Final = "best"
 """This subfolder is a complete result too. It is there if an earlier checkpoint had the best validation result."""
 CHECKPOINT_PREFIX: Final = "checkpoint-"
 """The subfolders of `save_steps` are results of their own. No record lists them, so a user may delete any of them."""
+STATE_FOLDER: Final = "run-state"
+"""An unfinished local run resumes from this subfolder, which is no part of the result. See `output.state`."""
 SAMPLES_FILE: Final = "samples.jsonl"
 """Validation prompts, with the answers of the model before and after training."""
 # The majority baseline is shown only if it reaches this share.
 _NOTABLE_MAJORITY: Final = 0.1
+# Earlier results lack the fields with this mark, and their records must keep their bytes.
+_OMIT_UNSET: Final = Field(exclude_if=operator.not_)
 _Model = TypeVar("_Model", bound=BaseModel)
 
 
@@ -46,6 +51,8 @@ class RunSources:
         prompt: The field template of `--prompt`, which has built the prompts from columns, if any.
         completion: The same for the completions.
         validation: The path of separate validation examples, or their share of the data.
+        validation_sequences: The size of the validation set, or 0 if it is unknown.
+        validation_is_cut: Whether the validation set is only the beginning of a larger dataset.
         earlier_data: The digests of the earlier stages' corpora, whose training rows are not in the validation set.
         chat: Whether the examples went through the chat template.
         chat_template: The template that has replaced the model's while the data was tokenized, if any.
@@ -53,6 +60,9 @@ class RunSources:
         tool_format: How the template writes calls, if the prompts have tools.
         adapter: The adapter from which the training started.
         options: The options that a continued run needs in the form in which they were given.
+        warnings: The warnings about the data and the starting weights, which the result inherits.
+        is_foreign: Whether these names come from a result folder, so that a stranger may have chosen them. Only the
+            home folder keeps this, and passes it on to continued runs. `run.json` leaves it out.
     """
 
     model: str = ""
@@ -65,6 +75,8 @@ class RunSources:
     prompt: str = ""
     completion: str = ""
     validation: str | tuple[str, ...] = ""
+    validation_sequences: Annotated[int, _OMIT_UNSET] = 0
+    validation_is_cut: Annotated[bool, _OMIT_UNSET] = False
     earlier_data: tuple[Digest, ...] = ()
     chat: bool = False
     chat_template: str | dict[str, str] = ""
@@ -72,6 +84,8 @@ class RunSources:
     tool_format: ToolFormat | None = None
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
+    warnings: Annotated[tuple[str, ...], Field(exclude_if=operator.not_)] = ()
+    is_foreign: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,12 +93,17 @@ class TaskMetric:
     """The mean score of a reward on validation examples, before and after the run.
 
     Attributes:
+        examples: The number of examples that have a score both before and after.
+        total_examples: The number of examples in the validation set, or 0 if it is unknown.
+        cut_off: How many of the trained model's scored answers have reached the token limit.
         majority: The share of the examples that have the most common reference answer, or 0 if none is repeated
             or the reward reads none.
     """
 
     name: str
     examples: int
+    total_examples: Annotated[int, _OMIT_UNSET] = 0
+    cut_off: Annotated[int, _OMIT_UNSET] = 0
     before: float
     after: float
     majority: float = 0.0
@@ -92,12 +111,17 @@ class TaskMetric:
     def __str__(self) -> str:
         if not self.examples:
             return "no example has a score both before and after"
-        is_share = 0 <= self.before <= 1 and 0 <= self.after <= 1
-        before, after = (f"{100 * score:.1f} %" if is_share else f"{score:.4g}" for score in (self.before, self.after))
-        text = f"{before} before, {after} after, on {self.examples} validation examples"
+        if 0 <= self.before <= 1 and 0 <= self.after <= 1:
+            scores = f"{100 * self.before:.1f} % before, {100 * self.after:.1f} % after"
+        else:
+            scores = f"{self.before:.4g} before, {self.after:.4g} after"
+        of_total = f" of {self.total_examples:,}" if self.total_examples > self.examples else ""
+        text = f"{scores}, on {self.examples:,}{of_total} validation examples"
         if self.majority >= _NOTABLE_MAJORITY:
             # This is the accuracy of a model that always gives the most common answer.
             text += f" (majority class: {100 * self.majority:.1f} %)"
+        if self.cut_off:
+            text += f"; the token limit cut off {self.cut_off:,} of the answers after training"
         return text
 
 
@@ -165,15 +189,18 @@ class RunRecord(BaseModel):
     @property
     def validation_before(self) -> ValidationPoint:
         """The evaluation before the run's first step. Its values are None if there was none."""
-        return next(
-            (point for point in self.validation if point.steps == 0), ValidationPoint(0, self.spec.start.checkpoint)
-        )
+        for point in self.validation:
+            if point.steps == 0:
+                return point
+        return ValidationPoint(0, self.spec.start.checkpoint)
 
     @property
     def validation_after(self) -> ValidationPoint:
         """The evaluation of the folder's checkpoint. Its values are None if there was none."""
-        points = (point for point in self.validation if point.checkpoint == self.checkpoint)
-        return next(points, ValidationPoint(self.steps, self.checkpoint))
+        for point in self.validation:
+            if point.checkpoint == self.checkpoint:
+                return point
+        return ValidationPoint(self.steps, self.checkpoint)
 
     @property
     def validation_loss(self) -> float | None:
@@ -189,6 +216,17 @@ class RunRecord(BaseModel):
     def accuracy(self) -> float | None:
         """In DPO, the share of the validation pairs that the folder's checkpoint ranks correctly, if measured."""
         return self.validation_after.accuracy
+
+    def describe_validation_coverage(self) -> str:
+        """Return the part of the validation set that each evaluation has measured, such as "64 of 400 sequences"."""
+        evaluated = self.spec.training.eval_sequences
+        total = self.source.validation_sequences
+        if not total:
+            return f"at most {evaluated:,} sequences"
+        coverage = f"{min(evaluated, total):,} of {total:,} sequences"
+        if self.source.validation_is_cut:
+            coverage += ", which are only the beginning of the validation data"
+        return coverage
 
     def usage_hint(self, folder: Path) -> str:
         """Return the line that shows how to try the result in a folder."""
@@ -212,6 +250,7 @@ class RunRecord(BaseModel):
     def to_bytes(self) -> bytes:
         """Return the content of `run.json`. Its checksum shows damage to the record itself."""
         content = self.model_dump(mode="json", exclude={"checksum"})
+        del content["source"]["is_foreign"]
         content["checksum"] = digest_blob(json.dumps(content).encode())
         return json.dumps(content, indent=1).encode() + b"\n"
 
@@ -229,6 +268,8 @@ def read_record(folder: Path) -> RunRecord:
     """Read the record of a result. Raises ConfigError, or SpecError for a spec that contradicts itself."""
     path = folder / RECORD_FILE
     if not path.is_file():
+        if (folder / STATE_FOLDER).is_dir():
+            raise ConfigError(f"the run in {folder} has no result yet; wait for it, or repeat its command to resume it")
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
     record = parse_result_file(path, RunRecord)
     record.spec.checked()
@@ -238,10 +279,16 @@ def read_record(folder: Path) -> RunRecord:
 
 
 def list_result_files(folder: Path) -> dict[str, Path]:
-    """Return all files but the record and the checkpoints of `save_steps`, by their path below the folder."""
-    unlisted = {folder / RECORD_FILE, *folder.glob(f"{CHECKPOINT_PREFIX}*/**/*")}
-    paths = (path for path in sorted(folder.rglob("*")) if path.is_symlink() or not path.is_dir())
-    return {path.relative_to(folder).as_posix(): path for path in paths if path not in unlisted}
+    """Return all files but the record, the run's state and its checkpoints, by their path below the folder."""
+    files = {}
+    for path in sorted(folder.rglob("*")):
+        name = path.relative_to(folder).as_posix()
+        is_in_checkpoint = name.startswith(CHECKPOINT_PREFIX) and "/" in name
+        if name == RECORD_FILE or is_in_checkpoint or name.startswith(f"{STATE_FOLDER}/"):
+            continue
+        if path.is_symlink() or not path.is_dir():
+            files[name] = path
+    return files
 
 
 def digest_file(path: Path) -> str:

@@ -12,7 +12,7 @@ from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
-from sentinel_market.engine.models.architecture import normalize_architecture, with_token_ids
+from sentinel_market.engine.models.architecture import with_token_ids
 from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.engine.steps.inputs import read_corpus
@@ -29,6 +29,7 @@ from sentinel_market.train.planning import adapter as adapters
 from sentinel_market.train.planning.data import absolute_name, measure_shape, prepare_data, validation_name
 from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.sampling import load_rewards, plan_sampling
+from sentinel_market.train.planning.targets import check_all_linear, with_target_modules
 from sentinel_market.train.planning.tokens import choose_trainable_tokens
 from sentinel_market.train.rewards.calls import require_parameters
 from sentinel_market.train.rewards.environments import load_environment
@@ -108,11 +109,11 @@ def prepare_run(
     corpus = prepared.corpus
     tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
     model = replace(model, trainable_tokens=tokens)
-    warnings = prepared.report.warnings()
+    adapter_warnings = tuple(check_all_linear(model, options.target_modules or ()))
     if adapter is not None:
         fitted = fit_model(model, adapter)
         adapters.require_same_settings(model, fitted, options)
-        warnings += adapters.list_warnings(adapter, fitted, options, untrained_tokens=tokens)
+        adapter_warnings += adapters.list_warnings(adapter, fitted, options, untrained_tokens=tokens)
         model = fitted
         corpus = adapters.with_reference(corpus, model, adapter, options)
 
@@ -127,6 +128,8 @@ def prepare_run(
         prompt=options.prompt,
         completion=options.completion,
         validation=validation_name(options.validation),
+        validation_sequences=len(corpus.validation),
+        validation_is_cut=prepared.report.validation_is_cut,
         earlier_data=earlier_data,
         chat=prepared.chat,
         chat_template=chat_template,
@@ -134,6 +137,7 @@ def prepare_run(
         tool_format=prepared.tool_format,
         adapter=adapter.name if adapter else "",
         options=get_inheritable(options),
+        warnings=(*prepared.report.warnings(is_public=True), *adapter_warnings),
     )
     model = replace(model, name=model.name if model.is_on_hub else Path(model.name).name, seq_len=corpus.seq_len)
     data_file = corpus.to_bytes()
@@ -147,7 +151,7 @@ def prepare_run(
         samples=tuple(prepared.samples),
         graders=graders,
         environment=environment,
-        warnings=tuple(warnings),
+        warnings=(*prepared.report.warnings(), *adapter_warnings),
     )
 
 
@@ -232,10 +236,9 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
         quantization=options.quantization or model.quantization,
         lora_rank=rank,
         lora_alpha=given_or(options.lora_alpha, 2 * rank),
-        target_modules=tuple(sorted(set(options.target_modules or ()))),
         seq_len=given_or(options.seq_len, 0),
     )
-    return normalize_architecture(model)
+    return with_target_modules(model, options.target_modules or ())
 
 
 def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:

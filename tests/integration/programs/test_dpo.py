@@ -44,5 +44,5 @@ def test_more_pairs_are_ranked_correctly_and_a_cheat_is_slashed(
             return {message.steps: message.accuracy_ppm for message in messages}
 
         after = market.wait_until(lambda: read_accuracies().get(10))
-        assert read_accuracies()[0] == PPM // 2
+        assert read_accuracies()[0] == 0  # Every pair is a tie.
         assert after >= 0.8 * PPM

@@ -17,9 +17,11 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.layers.sampling import sample_tokens
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.values.completions import PADDING, LiveEpisodes, pad_rows
+from sentinel_market.submitter.quoting.trial import measure_reply_seconds
 from sentinel_market.train import tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.options import TrainOptions
+from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.utils.errors import ConfigError, RewardError
@@ -68,6 +70,26 @@ def guess(number: int) -> str:
 
 def turns(completions, **kwargs):
     return [len(chat) for chat in completions]
+'''
+SCRIPT_LIKE = '''\
+import signal
+import numpy
+
+class Guess:
+    def reset(self, **columns):
+        self.done = numpy.False_
+
+    def guess(self, number: int) -> str:
+        """Guess the number.
+
+        Args:
+            number: The guess.
+        """
+        self.done = numpy.int64(number) == 3
+
+    def get_reward(self):
+        signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))
+        return self.done
 '''
 TOKENIZER = tool_tokenizer()
 ROWS = [{"prompt": "Guess.", "secret": number} for number in range(8)]
@@ -227,7 +249,7 @@ def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
         sentinel_market.tune("base", ROWS, out="failed", **options)
     assert read_record(Path("failed")).steps == 2
     edit_source("float(self.won)", "7")
-    record = sentinel_market.tune("base", ROWS, **options).record
+    record = sentinel_market.tune("base", ROWS, out="failed", **options).record
     assert record.first_reward == 5
     assert record.last_reward == 7
 
@@ -257,6 +279,20 @@ def test_evaluate_plays_each_row_several_times_with_an_untrained_model(sentinel:
     assert f"Metric task: {metrics['task']:.4g}" in sentinel(*flags.split()).stdout
 
 
+def test_episodes_in_several_parts_get_the_same_tasks_and_scores(monkeypatch: pytest.MonkeyPatch) -> None:
+    def measure(out: str) -> tuple[object, object]:
+        result = sentinel_market.tune("base", ROWS, out=out, validation=ROWS[2:5], metrics=["env.py:task"], **AGENT)
+        scores = sentinel_market.evaluate(out, ROWS, environment_factory="env.py:Guess", metrics=["env.py:task"])
+        return [answer.scores for answer in result.answers], scores.metrics
+
+    whole = measure("whole")
+    monkeypatch.setattr("sentinel_market.train.evaluation.generation._MAX_OPEN_EPISODES", 2)
+    assert measure("parts") == whole
+    chat = [{"role": "system", "content": "Hi."}, {"role": "user", "content": "Guess."}]
+    episode = sentinel_market.generate("parts", chat, environment_factory="env.py:Guess", row={"secret": 3})
+    assert "-> right" in episode.transcript
+
+
 def test_evaluate_inherits_only_built_in_rewards() -> None:
     sentinel_market.tune("base", ROWS, out="rule", validation=0, rewards=["length weight=2"], **GRPO)
     assert sentinel_market.evaluate("rule", ROWS).metrics == {"reward": 2, "length": 1}
@@ -278,8 +314,72 @@ def test_curves_and_advice_name_the_cause(
     assert [row[f"train/{curve}"] for row in rows] == ["1"] * 5
     assert "train/rewards/Guess_get_reward/mean" in (rows.fieldnames or ())
     output = " ".join("".join(capsys.readouterr()).split())
-    assert output.count(advice) == 2  # The advice comes in step 3, and again as the cause of the equal rewards.
-    assert "raise --temperature" not in output
+    # One warning comes in step 3, and another with the equal rewards. The end of the run repeats both.
+    assert output.count(advice) == 4
+    assert (folder / "README.md").read_text().count(advice) == 2
+
+
+def test_a_server_that_goes_down_is_reported_as_seen_and_the_warnings_last(
+    capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    # The server answers only the first evaluation.
+    edit_source("        self.won = number", "        connect()\n        self.won = number")
+    with Path("env.py").open("a") as file:
+        file.write("UP = [1]\ndef connect():\n    if not UP: raise ConnectionRefusedError('?key=abc')\n    UP.pop()")
+    failing_steps = {3}
+
+    def interrupt(completions: list[Any], trainer_state: Any, **_: Any) -> list[float]:
+        assert trainer_state.global_step not in failing_steps
+        return [0] * len(completions)
+
+    options = AGENT | {"steps": 4, "max_tokens": 150, "rewards": interrupt, "validation": ROWS[3:4], "out": "model"}
+    with pytest.raises(RewardError):
+        sentinel_market.tune("base", ROWS[:3], **options)
+    failing_steps.clear()
+    record = sentinel_market.tune("base", ROWS[:3], **options).record
+
+    assert "--learning-rate" not in "".join(capsys.readouterr())
+    assert caplog.text.count("guess has raised ConnectionRefusedError") == 1
+    failures, validation = record.warnings
+    assert "steps 1 to 3" in failures
+    assert "from 1 at step 0 to 0 at step 4" in validation
+    card = Path("model", "README.md").read_text()
+    assert failures in card
+    assert "key=" not in card
+    continued = sentinel_market.resume("model", steps=1, rewards=interrupt, environment_factory="env.py:Guess")
+    assert failures in continued.record.warnings
+
+
+def test_a_game_with_a_hidden_secret_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    edit_source("self.task = random.random()", "self.task = {random.random()}")
+    sentinel_market.tune("base", [ROWS[0]] * 8, validation=0, **AGENT | {"batch_size": 16})
+    assert not caplog.messages
+
+
+def test_the_card_has_the_warnings_about_the_data_but_no_path_or_markup() -> None:
+    write_rows(Path("private.jsonl"), [{"text": "Short."}])
+    write_rows(Path("large.jsonl"), [{"text": f"Text number {number}."} for number in range(40)])
+    data = ["private.jsonl", "large.jsonl"]
+    result = sentinel_market.tune("base", data, data_weights=[1, 1], validation=0, tokens=128, seq_len=32)
+    card = (result.folder / "README.md").read_text()
+    assert "smaller than its share" in card
+    assert "private" not in card
+
+    hostile = [f"\n# {number} <img src=x> ![](x)" + "a" * 10**4 for number in range(500)]
+    card = model_card(result.record.model_copy(update={"warnings": hostile}))
+    assert len(card) < 60_000
+    assert not any(markup in card for markup in ("\n# 0", " <img", "!["))
+
+
+def test_code_behaves_as_in_a_script_in_a_run_an_evaluation_and_a_quote() -> None:
+    Path("env.py").write_text(SCRIPT_LIKE)
+    planned = plan(ROWS, validation=0)
+    assert planned.spec.training.sampling
+    measure_reply_seconds(planned, planned.spec.training.sampling)
+    result = sentinel_market.tune("base", ROWS, validation=0, **AGENT)
+    assert result.record.last_reward == 1
+    metrics = sentinel_market.evaluate(result.folder, ROWS, environment_factory="env.py:Guess").metrics
+    assert metrics["episodes/done_ratio"] == 1
 
 
 def test_a_simulated_user_needs_no_template_with_tools() -> None:

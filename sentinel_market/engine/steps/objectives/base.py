@@ -16,7 +16,7 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch, make_batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.completions import Completions
-from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.gradient import MicrobatchOutput, drop_rewards
 
 
 class TrainingObjective(ABC):
@@ -30,6 +30,7 @@ class TrainingObjective(ABC):
         """Run the last stage, and return the loss of each target: fp32, shape [n], on the model's device.
 
         `batches.count_targets` gives n. The step minimizes the mean of all its losses.
+        An objective on pairs adds two columns of rewards without a gradient; see `MicrobatchOutput.losses`.
         """
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
@@ -48,10 +49,6 @@ class TrainingObjective(ABC):
         """Return the batch whose passes the step runs, and the completions that were sampled for it, if any."""
         return batch, None
 
-    def compute_accuracy(self, losses: Tensor) -> float | None:
-        """Return a number from 0 to 1 for the validation losses (fp32, shape [n]), if the objective defines one."""
-        return None
-
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
         """Raise MalformedError unless a batch of well-formed microbatches suits this objective."""
         return
@@ -66,5 +63,7 @@ class TrainingObjective(ABC):
         config: TrainingConfig,
     ) -> str | None:
         """Return the first invariant that a well-formed update violates, or None. It runs no model."""
-        has_negative_loss = any(output.losses is not None and output.losses.min() < 0 for output in outputs)
-        return "a loss is negative" if has_negative_loss else None
+        for output in outputs:
+            if output.losses is not None and drop_rewards(output.losses).min() < 0:
+                return "a loss is negative"
+        return None

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
+from statistics import fmean
 
 import torch
 from torch import Tensor
@@ -22,16 +22,24 @@ from sentinel_market.engine.steps.objectives.losses import (
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.utils.errors import MalformedError
 
-_TIE_NATS = 1e-6
-"""A pair counts as a tie if its loss is this close to ln 2. The tolerance covers rounding in fp32."""
-
 
 class Dpo(TrainingObjective):
     """The sigmoid DPO loss: one loss, in nats, for each row, which is a preference pair."""
 
     def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
-        margins = compute_preference_margins(model, microbatch)
-        return functional.softplus(-config.objective_args["beta"] * margins)
+        """Return each pair's loss, chosen reward and rejected reward: fp32, shape [B, 3]."""
+        beta = config.beta
+        assert beta is not None
+        log_ratios = _compute_log_ratios(model, microbatch)
+        # A negative id starts the second document of a row, which is the rejected one.
+        is_rejected = (microbatch.tokens < 0).cumsum(dim=1) > 0
+        margins = torch.where(is_rejected, -log_ratios, log_ratios).sum(dim=1)
+        losses = functional.softplus(-beta * margins)
+
+        with torch.no_grad():  # The rewards are only logged.
+            chosen_rewards = beta * log_ratios.masked_fill(is_rejected, 0).sum(dim=1)
+            rejected_rewards = beta * log_ratios.masked_fill(~is_rejected, 0).sum(dim=1)
+        return torch.stack([losses, chosen_rewards, rejected_rewards], dim=1)
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
         has_pairs = all(are_pairs(part.tokens, part.targets) for part in (corpus.train, corpus.validation))
@@ -43,23 +51,31 @@ class Dpo(TrainingObjective):
         batch = super().make_batch(corpus, part, rows, index=index, config=config)
         return replace(batch, reference_adapter=corpus.reference_adapter)
 
-    def compute_accuracy(self, losses: Tensor) -> float:
-        """Return the share of pairs with a positive margin. A tie counts half, so the reference model has 0.5."""
-        gains = math.log(2) - losses.double()  # The loss is below ln 2 exactly if the margin is positive.
-        scores = torch.where(gains.abs() <= _TIE_NATS, 0.5, (gains > 0).double())
-        return float(scores.mean())
-
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
         if not all(are_pairs(microbatch.tokens, microbatch.targets) for microbatch in batch.microbatches):
             raise MalformedError("a row is no preference pair")
 
 
-def compute_preference_margins(model: LanguageModel, microbatch: Microbatch) -> Tensor:
-    """Return each pair's chosen log-ratio minus its rejected log-ratio, in nats: fp32, shape [B].
+def summarize_rewards(rewards: Tensor) -> dict[str, float]:
+    """Return the metrics of TRL's `DPOTrainer` from each pair's chosen and rejected reward: shape [n, 2].
 
-    The log-ratio of an answer is log p(answer) - log p_reference(answer). The reference is the model from which
-    training started, so the objective needs `uses_reference_model`.
-    Each row has two documents; see `data.corpus.are_pairs`.
+    The sums are exact. A tie counts as wrong, so the reference model itself has an accuracy of 0.
+    """
+    chosen, rejected = rewards.unbind(dim=1)
+    mean_chosen = fmean(chosen.tolist())
+    mean_rejected = fmean(rejected.tolist())
+    return {
+        "rewards/chosen": mean_chosen,
+        "rewards/rejected": mean_rejected,
+        "rewards/margins": mean_chosen - mean_rejected,
+        "rewards/accuracies": fmean((chosen > rejected).tolist()),
+    }
+
+
+def _compute_log_ratios(model: LanguageModel, microbatch: Microbatch) -> Tensor:
+    """Return log p - log p_reference of each target in nats, and 0 at other positions: fp32, shape [B, T].
+
+    The reference is the model from which training started, so the objective needs `uses_reference_model`.
     """
     # The reference runs first, because activation checkpointing recomputes with the state of the last forward pass.
     with model.as_reference():
@@ -69,6 +85,4 @@ def compute_preference_margins(model: LanguageModel, microbatch: Microbatch) -> 
 
     tokens = microbatch.tokens
     indices = target_indices(microbatch).to(model.device)
-    log_ratios = log_ratios.new_zeros(tokens.numel()).index_copy(0, indices, log_ratios).view_as(tokens)  # [B, T]
-    is_rejected = (tokens < 0).cumsum(dim=1) > 0  # A negative id starts the second document, which is the rejected one.
-    return torch.where(is_rejected, -log_ratios, log_ratios).sum(dim=1)
+    return log_ratios.new_zeros(tokens.numel()).index_copy(0, indices, log_ratios).view_as(tokens)

@@ -17,8 +17,8 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import read_corpus, training_config
-from sentinel_market.engine.steps.objectives.dpo import Dpo
-from sentinel_market.engine.steps.step import compute_gradient, evaluate, mean_loss
+from sentinel_market.engine.steps.metrics import step_metrics
+from sentinel_market.engine.steps.step import compute_gradient, evaluate, join_losses
 from sentinel_market.engine.values.batches import Batch, Microbatch, make_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -26,7 +26,7 @@ from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_claim
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
-from sentinel_market.verification.rules import require_signed_claim, require_valid_batch
+from sentinel_market.verification.rules import find_broken_rule, require_signed_claim, require_valid_batch
 from testbed.models import load_test_model, make_job_spec, pairs, to_state_dict, write_model
 from testbed.pipeline import Lie, compute_claims, load_batch, train_step
 from testbed.preparing import prepare_with
@@ -55,7 +55,7 @@ def train(model: StageModel, steps: int) -> Checkpoint:
     return state
 
 
-def test_losses_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path: Path) -> None:
+def test_losses_and_rewards_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path: Path) -> None:
     """Both read the same rows of text, so this also compares which tokens have a loss."""
     from datasets import Dataset
     from peft import get_peft_model
@@ -80,12 +80,13 @@ def test_losses_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path
     config = make_config(objective="dpo", beta=beta, bits=32, weight_decay=0.0, **schedule)
     model = StageModel(section)
     start = state = Checkpoint.initial(model, 0)
-    losses, accuracies = [], []
+    logged = []
+    evaluated = []
     for step in range(steps):
         batch = make_batch(sequences, list(range(4 * step, 4 * step + 4)), 3, objective="dpo")
-        accuracies.append(evaluate([model], [state.weights], batch, config=config).accuracy)
+        evaluated.append(evaluate([model], [state.weights], batch, config=config))
         state, update = train_step(model, state, batch, config=config, position=step)
-        losses.append(mean_loss(update.outputs))
+        logged.append(step_metrics(update, config))
 
     reference = get_peft_model(AutoModelForCausalLM.from_pretrained(folder, dtype="float32"), lora_config(section))
     for name, weight in to_state_dict(section, [start.weights]).items():
@@ -112,18 +113,21 @@ def test_losses_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path
     trainer.train()
 
     logs = trainer.state.log_history[:steps]
-    assert losses == pytest.approx([log["loss"] for log in logs], abs=1e-4)
-    assert losses[-1] < losses[0] / 2
-    assert accuracies[1:] == [log["rewards/accuracies"] for log in logs[1:]]
+    names = ("loss", "rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies")
+    for metrics, validation, log in zip(logged, evaluated, logs, strict=True):
+        assert metrics == pytest.approx({name: log[name] for name in names}, abs=1e-4)
+        assert validation.chosen_reward == pytest.approx(log["rewards/chosen"], abs=1e-4)
+        assert validation.rejected_reward == pytest.approx(log["rewards/rejected"], abs=1e-4)
+        assert validation.accuracy == log["rewards/accuracies"]
+    assert logged[-1]["loss"] < logged[0]["loss"] / 2
 
 
-def test_a_tie_counts_half(section: ModelSection) -> None:
-    assert Dpo().compute_accuracy(torch.tensor([0.0, 0.69, math.log(2), 0.7])) == 0.625
+def test_the_reference_model_ranks_no_pair_correctly(section: ModelSection) -> None:
     model = StageModel(section)
     batch = load_batch(pairs().validation, 0, CONFIG)
     metrics = evaluate([model], [model.initial_weights(0)], batch, config=CONFIG)
     assert metrics.loss == pytest.approx(math.log(2))
-    assert metrics.accuracy == 0.5
+    assert metrics.accuracy == 0
 
 
 def test_activation_checkpointing_gives_the_same_gradient(section: ModelSection) -> None:
@@ -139,6 +143,16 @@ def test_a_lie_fails_its_audit(section: ModelSection, kind: str) -> None:
     model = StageModel(section)
     batch = load_batch(pairs().train, 2, CONFIG)
     (claim,) = compute_claims([model], [train(model, 2)], batch, config=CONFIG, lies=[Lie(0, kind, torch.zeros_like)])
+    assert not audit_claim(model, claim, CONFIG).passed
+
+
+def test_false_rewards_beside_true_losses_fail_the_audit(section: ModelSection) -> None:
+    model = StageModel(section)
+    batch = load_batch(pairs().train, 2, CONFIG)
+    swap = Lie(0, "losses", lambda losses: losses[:, [0, 2, 1]])
+    (claim,) = compute_claims([model], [train(model, 2)], batch, config=CONFIG, lies=[swap])
+    assert join_losses(claim.update.outputs).min() < 0
+    assert find_broken_rule(model, claim, CONFIG) is None  # Unlike a loss, a reward may be negative.
     assert not audit_claim(model, claim, CONFIG).passed
 
 
@@ -197,7 +211,7 @@ def test_a_reference_adapter_takes_the_place_of_the_base_model(section: ModelSec
 
     def margins(weights: torch.Tensor, batch: Batch) -> torch.Tensor:
         outputs, _ = compute_gradient(model, weights, batch, config=CONFIG)
-        return -torch.cat([output.losses for output in outputs if output.losses is not None]).expm1().log()
+        return -join_losses(outputs)[:, 0].expm1().log()
 
     plain = replace(batch, reference_adapter=None)
     expected = margins(weights, plain) - margins(reference, plain)

@@ -21,7 +21,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaTokenizer
 
 from sentinel_market import UserError, evaluate, generate, resume, tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from testbed.models import ALL_CONFIGS, write_model
+from testbed.models import ALL_CONFIGS, write_model, write_peft_adapter
 from tests.support.command_line import CommandLine
 from tests.support.own_tokenizers import train_tokenizer
 from tests.unit.submitter.support import write_rows
@@ -32,6 +32,7 @@ TEMPLATE = (
 )
 TEXTS = [{"text": f"The number {number} is here. " * number} for number in range(1, 9)]
 CHATS = [{"prompt": f"Say {number}.", "completion": str(number) * number} for number in range(1, 9)]
+PAIRS = [{"prompt": f"Say {number}.", "chosen": str(number), "rejected": "no" * number} for number in range(1, 9)]
 SEQ_LEN = 64
 
 
@@ -167,6 +168,8 @@ def test_a_limit_stops_the_reading() -> None:
     assert result.tokens == 100
     assert result.loss == pytest.approx(plain_losses("full", TEXTS)[:100].mean().item())
     assert "row 1 " in result.notes[0]
+    assert result.rows is None
+    assert "only the first 3 rows" in str(result)
 
 
 @pytest.mark.slow
@@ -177,9 +180,9 @@ def test_metrics_score_the_answers_of_generate() -> None:
         answers[:] = completions
         return [float("1" in prompt) for prompt in prompts]
 
-    result = evaluate("adapter", CHATS, metrics=[is_first], metric_examples=4, max_tokens=3)
-    assert result.metrics == {"is_first": 0.25}
-    assert result.loss == evaluate("adapter", CHATS).loss
+    result = evaluate("adapter", CHATS, metrics=[is_first], max_tokens=3)
+    assert result.metrics == {"is_first": 1 / 8}
+    assert result.loss is None
     assert answers[0] == generate("adapter", "Say 1.", max_tokens=3).text
 
 
@@ -188,10 +191,10 @@ def test_the_command_reads_the_validation_split_and_reports_dropped_rows(sentine
     write_rows(tmp_path / "test.jsonl", [*CHATS, {"prompt": "long " * 20, "completion": "1"}])
     loss = evaluate("adapter", CHATS).loss
     assert sentinel.json("evaluate", "adapter", tmp_path, "--tokens", "1K")["loss"] == loss
-    output = sentinel("evaluate", "adapter", tmp_path, "--metric", "exact", "--max-tokens", 1).stdout
+    output = sentinel("evaluate", "adapter", tmp_path).stdout
     assert f"{loss:.4f}" in output
     assert "row 9 " in output
-    assert "exact" in output
+    assert "8 of 9 rows" in output
 
 
 @pytest.mark.parametrize(
@@ -258,3 +261,156 @@ def test_an_evaluation_names_the_files_that_it_skips(tmp_path: Path) -> None:
     write_rows(tmp_path / "a.jsonl", TEXTS[:1])
     write_rows(tmp_path / ".b.jsonl", TEXTS[:1])
     assert ".b.jsonl is hidden" in " ".join(evaluate("full", tmp_path).notes)
+
+
+def sorted_labels(count: int) -> list[dict[str, str]]:
+    return [{"prompt": str(row), "completion": "low" if row < count / 2 else "high"} for row in range(count)]
+
+
+def always_low(completion: list[str], **_: object) -> list[float]:
+    """Return the accuracy of a model that always says "low"."""
+    return [float(label == "low") for label in completion]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["metrics", "rewards"])
+def test_all_rows_of_sorted_labels_are_scored_with_progress(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    result = evaluate("base", sorted_labels(1100), max_tokens=1, **{option: [always_low]})
+    assert result.metrics["always_low"] == 0.5
+    assert "1,100 of 1,100 rows" in str(result)
+    assert "/1,100 answers" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_limit_takes_a_seeded_sample_and_says_so(sentinel: CommandLine) -> None:
+    write_rows(Path("sorted.jsonl"), sorted_labels(400))
+    options: dict[str, Any] = {"metrics": [always_low], "metric_examples": 200, "max_tokens": 1}
+    result = evaluate("base", "sorted.jsonl", **options)
+    assert 0.4 < result.metrics["always_low"] < 0.6
+    assert "on 200 of 400 rows" in str(result)
+    command = ("evaluate", "base", "sorted.jsonl", "--metric-examples", 5)
+    sample = sentinel.json(*command)
+    assert (sample["rows"], sample["scored_rows"]) == (400, {"loss": 5})
+    assert sentinel.json(*command) == sample
+    assert sentinel.json(*command, "--seed", 1)["loss"] != sample["loss"]
+
+
+@pytest.mark.slow
+def test_no_row_is_left_unscored_in_silence() -> None:
+    def skips_first(prompts: list[str], **_: object) -> list[float | None]:
+        return [None if prompt == "Say 1." else 1.0 for prompt in prompts]
+
+    turn = [{"role": "user", "content": "Hi."}, {"role": "assistant", "content": "Hello."}]
+    rows = [*CHATS, {"prompt": "long " * 50, "completion": "1"}, TEXTS[0], {"messages": turn * 2}]
+    report = str(evaluate("base", rows, metrics=[skips_first], max_tokens=1))
+    for fact in ("on 8 of 11 rows", "row 9 ", "row 10 ", "only the first answer", "9 of 9 answers were cut off"):
+        assert fact in report
+
+
+@pytest.mark.slow
+def test_a_run_scores_all_validation_examples() -> None:
+    result = tune("base", CHATS, out="all", steps=1, validation=sorted_labels(1100), metrics=[always_low], max_tokens=1)
+    (metric,) = result.record.metrics
+    assert (metric.examples, metric.after) == (1100, 0.5)
+
+
+@pytest.mark.slow
+def test_a_result_says_which_part_of_the_validation_data_was_measured(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sentinel_market.train.data.reading.MAX_VALIDATION_TOKENS", 40 * 64)
+    options: dict[str, Any] = {"metrics": [always_low], "metric_examples": 20, "eval_sequences": 4, "max_tokens": 1}
+    tune("base", CHATS, out="part", steps=1, seq_len=32, validation=sorted_labels(50), **options)
+    for text in (capsys.readouterr().out, Path("part/README.md").read_text()):
+        assert "20 of 40 validation examples" in text
+        assert "4 of 40 sequences, which are only the beginning" in text
+        assert "cut off 20" in text
+    assert json.loads(Path("part/run.json").read_text())["metrics"][0]["total_examples"] == 40
+
+
+@pytest.mark.slow
+def test_pairs_get_the_metrics_of_trl(tmp_path: Path) -> None:
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    roles = {"prompt": "user", "chosen": "assistant", "rejected": "assistant"}
+    rows = []
+    for pair in PAIRS:
+        rows.append({column: [{"role": role, "content": pair[column]}] for column, role in roles.items()})
+    tune("base", rows, out="dpo", objective="dpo", beta=0.3, steps=3, learning_rate=0.01, validation=0)
+    rows[0]["chosen"], rows[0]["rejected"] = rows[0]["rejected"], rows[0]["chosen"]
+    trainer = DPOTrainer(
+        PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("base"), "dpo").merge_and_unload(),
+        ref_model=AutoModelForCausalLM.from_pretrained("base"),
+        args=DPOConfig(output_dir=str(tmp_path), beta=0.3, use_cpu=True, bf16=False, disable_tqdm=True),
+        train_dataset=Dataset.from_list(rows),
+        eval_dataset=Dataset.from_list(rows),
+        processing_class=AutoTokenizer.from_pretrained("dpo"),
+    )
+    trainer.evaluate()
+    expected = trainer.state.log_history[-1]
+
+    result = evaluate("dpo", rows)
+
+    assert len(result.metrics) == 6
+    assert result.metrics == pytest.approx({name: expected[f"eval_{name}"] for name in result.metrics}, abs=1e-4)
+    assert result.loss == pytest.approx(expected["eval_loss"], abs=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("merge", [False, True])
+def test_pairs_are_measured_against_the_adapter_from_which_dpo_started(tmp_path: Path, merge: bool) -> None:
+    start = tmp_path / "start"
+    write_peft_adapter(start, Path("base"))
+    options: dict[str, Any] = {"objective": "dpo", "steps": 2, "learning_rate": 0.01, "merge": merge}
+    folder = tune("base", PAIRS[2:], out=tmp_path / "out", adapter=str(start), validation=PAIRS[:2], **options).folder
+    *_, curves = csv.DictReader((folder / "loss.csv").read_text().splitlines())
+    metrics = evaluate(folder, PAIRS[:2]).metrics
+    for name in ("rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies"):
+        assert float(curves[f"eval/{name}"]) == pytest.approx(metrics[name], abs=1e-4)
+        assert curves[f"train/{name}"]
+
+    write_peft_adapter(start, Path("base"))
+    with pytest.raises(UserError, match="start, has changed"):
+        evaluate(folder, PAIRS)
+    shutil.rmtree(start)
+    with pytest.raises(UserError, match="start, is not on this machine"):
+        evaluate(folder, PAIRS)
+
+
+@pytest.mark.slow
+def test_any_model_is_measured_on_pairs() -> None:
+    base = evaluate("base", [*PAIRS, PAIRS[0] | {"rejected": "long " * 50}])
+    assert (base.rows, base.scored_rows) == (9, {"logps/chosen": 8, "logps/rejected": 8})
+    full = evaluate("full", PAIRS).metrics
+    assert full["rewards/chosen"] == pytest.approx(0.1 * (full["logps/chosen"] - base.metrics["logps/chosen"]))
+    swapped = evaluate("base", PAIRS, map="chosen=rejected,rejected=chosen")
+    assert swapped.metrics["logps/rejected"] == base.metrics["logps/chosen"]
+    assert evaluate("base", PAIRS, map="prompt=prompt,completion=chosen").tokens == 16
+    assert evaluate("base", PAIRS, metrics=["number"], max_tokens=1).scored_rows == {"number": 8}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_messages", [3, 4])
+def test_messages_get_the_answer_of_transformers(sentinel: CommandLine, num_messages: int) -> None:
+    turns = [("system", "Be brief."), ("user", "Say 1."), ("assistant", "1"), ("user", "Say 2.")]
+    chat = [{"role": role, "content": content} for role, content in turns[:num_messages]]
+    is_prefill = chat[-1]["role"] == "assistant"
+    tokenizer: Any = AutoTokenizer.from_pretrained("adapter")
+    inputs = tokenizer.apply_chat_template(
+        chat, add_generation_prompt=not is_prefill, continue_final_message=is_prefill, return_tensors="pt"
+    )
+    network: Any = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("base"), "adapter")
+    (expected,) = network.generate(**inputs, max_new_tokens=6, do_sample=False, eos_token_id=tokenizer.eos_token_id)
+
+    completion = generate("adapter", chat, max_tokens=6)
+
+    assert list(completion.tokens) == expected[inputs["input_ids"].shape[1] :].tolist()
+    assert sentinel.json("generate", "adapter", json.dumps(chat), "--max-tokens", 6)["answer"] == completion.answer
+
+
+@pytest.mark.parametrize("chat", [[], ["Hi.", "Bye."], [{"role": "nobody", "content": "Hi."}], [{"role": "user"}, 7]])
+@pytest.mark.parametrize("name", ["adapter", "full"])
+def test_bad_messages_get_a_sentence(name: str, chat: Any) -> None:
+    with pytest.raises(UserError, match="the prompt"):
+        generate(name, chat)
