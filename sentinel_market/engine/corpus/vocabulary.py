@@ -30,8 +30,9 @@ class Vocabulary:
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
-        """The loaded tokenizer."""
-        return Tokenizer.from_buffer(self.tokenizer_json)
+        """The loaded tokenizer. Raises ConfigError."""
+        with catch_tokenizer_errors():
+            return Tokenizer.from_buffer(self.tokenizer_json)
 
     def decode(self, ids: Iterable[int], *, keep_special: bool = False) -> str:
         """Decode without unused and special tokens. `keep_special` keeps the markers of thoughts and calls."""

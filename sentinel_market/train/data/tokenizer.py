@@ -15,6 +15,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer_files import copy_tokenizer, require_contained
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.library_errors import catch_tokenizer_errors
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -34,11 +35,10 @@ def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrain
         if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
             raise problem  # transformers would make an empty tokenizer.
         try:
-            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(copy, trust_remote_code=False)
-            round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
-        except (KeyboardInterrupt, SystemExit):
-            raise
-        except BaseException as error:  # A panic of the tokenizers library is no Exception.
+            with catch_tokenizer_errors():
+                tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(copy, trust_remote_code=False)
+                round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
+        except Exception as error:  # transformers raises many classes for damaged files.
             raise problem from error
     tokenizer.name_or_path = str(folder)
     if not tokenizer.is_fast:

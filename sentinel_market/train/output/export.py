@@ -25,6 +25,7 @@ from sentinel_market.train.output.merge import merge_result, require_outside, re
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.library_errors import PANIC_CLASS, make_tokenizer_error
 from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
@@ -104,6 +105,9 @@ def _run_converter(arguments: list[object]) -> None:
             "Qwen2, such as ByteLevel(add_prefix_space=False)"
         )
     reason = escape_controls(finished.stderr.strip().rpartition("\n")[2][:300]) or f"exit code {finished.returncode}"
+    error_class, _, message = reason.partition(": ")
+    if error_class.endswith(PANIC_CLASS):  # The converter tokenizes a text of its own.
+        raise make_tokenizer_error(message)
     way_out = f"name {CONVERTER} of a llama.cpp that knows this model with --converter"
     if reason.startswith("ModuleNotFoundError"):
         way_out = "run `pip install gguf sentencepiece`"

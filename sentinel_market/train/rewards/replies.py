@@ -15,6 +15,7 @@ from tokenizers.pre_tokenizers import Metaspace
 from sentinel_market.engine.config.tool_format import TOOL_NAME, ToolFormat
 from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.library_errors import catch_tokenizer_errors
 from sentinel_market.utils.text import shorten
 
 _MEAN_TOKEN_CHARACTERS: Final = 32
@@ -66,12 +67,15 @@ class ReplyEncoder:
     def encode(self, pairs: list[tuple[str, str]]) -> list[int]:
         """Return the token ids of a result of `render_opening` or `render_replies`. Raises RewardError."""
         try:
-            tokens = list(islice(_load_tokenizer(self._tokenizer_json).encode(self._cut(pairs)), self._max_tokens))
-            if max(tokens, default=0) >= self._vocab_size:
-                raise ValueError("it makes a token that the model lacks")
-        except Exception as error:  # noqa: BLE001 - The tokenizers library raises plain exceptions.
+            with catch_tokenizer_errors():
+                tokenizer = _load_tokenizer(self._tokenizer_json)
+                tokens = list(islice(tokenizer.encode(self._cut(pairs)), self._max_tokens))
+                if max(tokens, default=0) >= self._vocab_size:
+                    raise ValueError("it makes a token that the model lacks")
+        except Exception as error:  # noqa: BLE001 - A damaged tokenizer can also cause errors outside of its library.
+            reason = shorten(str(error.__cause__ or error))
             raise RewardError(
-                f"tokenizer.json cannot encode a reply ({shorten(str(error))}); use the model's original file"
+                f"tokenizer.json cannot encode a reply ({reason}); use the model's original file"
             ) from None
         return tokens
 

@@ -10,13 +10,15 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.engine.corpus.vocabulary import make_vocabulary
+from sentinel_market.engine.corpus.vocabulary import Vocabulary, make_vocabulary
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.parsing.examples import TextExample
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import load_tokenizer, read_chat_template
 from sentinel_market.train.output.folder import write_tokenizer
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.train.rewards.replies import ReplyEncoder
+from sentinel_market.utils.errors import ConfigError, RewardError
+from sentinel_market.utils.library_errors import catch_tokenizer_errors
 from tests.support.hostile_tokenizers import SECRET, holds_secret, run_code, steal_file
 
 SETTINGS = "tokenizer_config.json"
@@ -135,10 +137,11 @@ def test_a_huge_file_is_not_read(folder):
         load_tokenizer(folder)
 
 
-def test_a_panic_of_the_library_is_an_ordinary_error(folder):
+def test_a_panic_of_the_library_is_an_ordinary_error(folder, capfd):
     update(folder / "tokenizer.json", normalizer={"type": "Precompiled", "precompiled_charsmap": ""})
     with pytest.raises(ConfigError, match="no tokenizer"):
         load_tokenizer(folder)
+    assert not capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -199,3 +202,24 @@ def test_a_template_that_writes_invalid_unicode_is_refused(folder):
     tokenizer = load_tokenizer(folder, r"{{ '\ud800' }}{{ messages[0].content }}")
     with pytest.raises(ConfigError, match="template"):
         prompt_tokens(tokenizer, "Hello", chat=True)
+
+
+def test_a_panic_on_a_reply_is_an_ordinary_error(folder, capfd):
+    update(folder / "tokenizer.json", normalizer={"type": "Replace", "pattern": {"Regex": "^(?=Z)"}, "content": "xx"})
+    encoder = ReplyEncoder((folder / "tokenizer.json").read_bytes(), 260, max_tokens=8)
+    with pytest.raises(RewardError, match="tokenizer"):
+        encoder.encode([("", "Z")])
+    assert not capfd.readouterr().err
+
+
+def test_a_stored_tokenizer_that_does_not_load_is_an_ordinary_error(folder):
+    update(folder / "tokenizer.json", normalizer={"type": "Replace", "pattern": {"Regex": "("}, "content": ""})
+    with pytest.raises(ConfigError, match="tokenizer"):
+        Vocabulary((folder / "tokenizer.json").read_bytes(), 260).decode([1])
+
+
+def test_other_output_survives_a_call_of_the_tokenizer(capfd):
+    with catch_tokenizer_errors():
+        os.write(2, b"during ")
+    os.write(2, b"after")
+    assert capfd.readouterr().err == "during after"
