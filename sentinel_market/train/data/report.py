@@ -194,10 +194,11 @@ class DataReport:
         if not self.knows_earlier_rows:
             warnings.append("This stage may repeat data, because an earlier stage's rows are unknown on this machine.")
         if self.leaked_rows:
+            rows = format_count(len(self.leaked_rows), "validation row")
+            example = "" if is_public else f" (see {escape_controls(self.leaked_rows[0])})"
             warnings.append(
-                f"The prompt of {format_count(len(self.leaked_rows), 'validation row')} is also trained on, starting "
-                f"with {escape_controls(self.leaked_rows[0])}, so validation may look better than new prompts would. "
-                "Remove such rows, or pass a fraction to --validation."
+                f"In {rows}, the prompt is also trained on{example}, so validation may look better than new prompts "
+                "would. Remove such rows, or pass a fraction to --validation."
             )
         percent = 100 * self.validation_tokens / (self.tokens + self.validation_tokens)
         problem = f"{percent:.3g} % of the tokens are in the validation set"

@@ -140,5 +140,7 @@ def test_a_given_validation_set_with_trained_prompts_gets_a_warning(origin: str)
 
     (warning,) = prepared.report.warnings()
     assert "3 validation rows" in warning
+    assert prepared.report.leaked_rows[0] in warning
+    assert prepared.report.leaked_rows[0] not in prepared.report.warnings(is_public=True)[0]
     assert len(prepared.samples) == 5
     assert not prepared.report.dropped
