@@ -143,7 +143,8 @@ def _fit_open_file_limit(settings: GatewaySettings) -> GatewaySettings:
 
 
 def _create_tls_context(settings: GatewaySettings) -> ssl.SSLContext | None:
-    certificate, key = settings.tls_certificate, settings.tls_key
+    certificate = settings.tls_certificate
+    key = settings.tls_key
     if certificate is None and key is None:
         return None
     if certificate is None or key is None:

@@ -41,7 +41,9 @@ def build_wheel(root: Path = _ROOT) -> Wheel:
     """Return the wheel of the packages in a folder, by default of the running code. Raises ConfigError or OSError."""
     settings = tomllib.loads((root / _PROJECT_FOLDER / "project.toml").read_text(encoding="utf-8"))
     files = _read_sources(root, settings["tool"]["setuptools"]["package-data"])
-    build = f"{COMPATIBILITY_TAG}h" + hashlib.sha256(_format_record(files).encode()).hexdigest()[:8]
+    sources_digest = hashlib.sha256(_format_record(files).encode()).hexdigest()
+    # pip skips a wheel whose version is installed, so the version must change with the sources.
+    build = f"{COMPATIBILITY_TAG}h{sources_digest[:8]}"
 
     project = settings["project"]
     info = f"sentinel_market-{__version__}+{build}.dist-info"
@@ -52,7 +54,8 @@ def build_wheel(root: Path = _ROOT) -> Wheel:
     files[f"{info}/RECORD"] = f"{_format_record(files)}{info}/RECORD,,\n".encode()
 
     content = _archive(files)
-    return Wheel(Release(version=__version__, build=build, sha256=hashlib.sha256(content).hexdigest()), content)
+    release = Release(version=__version__, build=build, sha256=hashlib.sha256(content).hexdigest())
+    return Wheel(release, content)
 
 
 def require_chart_library(root: Path = _ROOT) -> None:

@@ -90,7 +90,8 @@ async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, contex
 async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Response:
     """Return the metrics in the text format of Prometheus."""
     gateway.charge_address(context, _METRICS_COST)
-    with contextlib.suppress(SQLAlchemyError, ChainUnavailableError, TimeoutError):  # The others matter most then.
+    # If the database or the chain is down, the operator still needs the other metrics.
+    with contextlib.suppress(SQLAlchemyError, ChainUnavailableError, TimeoutError):
         gateway.metrics.stalled_jobs.set(await asyncio.to_thread(coordinator.stalls.count))
         # A node that is down would outlast the scrape's timeout.
         listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)

@@ -83,8 +83,9 @@ class BlobRepository(Repository):
             for digest, party in parties.items():
                 row = connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first()
                 if row is not None and row.party != party.address:
-                    charge_party(connection, job_id, Party(Role(row.role), row.party), usage=Usage(-row.size, 0))
-                    charge_party(connection, job_id, party, usage=Usage(row.size, 0))
+                    uploader = Party(Role(row.role), row.party)
+                    charge_party(connection, job_id, uploader, usage=Usage(-row.size, messages=0))
+                    charge_party(connection, job_id, party, usage=Usage(row.size, messages=0))
                     statement = update(BLOBS).filter_by(job=job_id, digest=digest)
                     connection.execute(statement.values(role=party.role.value, party=party.address))
 

@@ -120,7 +120,8 @@ class MessageRepository(Repository):
             row = connection.execute(_SELECT_FEED_ID_AND_END, {"job": job_id}).first()
             if row is None:
                 raise JobDeletedError(job_id)
-            feed_id, end = row[0], row[1] or 0
+            feed_id = row[0]
+            end = row[1] or 0
             if after >= end:
                 position = end if after == end else 0
                 return FeedResponse(feed_id=feed_id, envelopes=[], position=position, more=position < end)
@@ -159,11 +160,13 @@ class MessageRepository(Repository):
         )
         first = query.order_by(MESSAGES.c.position + 0).limit(1)  # `+ 0` keeps SQLite from scanning the whole feed.
         with self._engine.begin() as connection:
-            return {
-                digest: Party(Role.WORKER if kind in ("update", "tensor") else Role.VERIFIER, party)
-                for digest in digests
-                for kind, party in connection.execute(first, {"job": job_id, "blob": digest})
-            }
+            holders = {}
+            for digest in digests:
+                row = connection.execute(first, {"job": job_id, "blob": digest}).first()
+                if row is not None:
+                    role = Role.WORKER if row.kind in ("update", "tensor") else Role.VERIFIER
+                    holders[digest] = Party(role, row.party)
+            return holders
 
     def release_expired(self, job_id: str, cursors: Sequence[int], topics: Collection[str]) -> list[str]:
         """Detach the expiring blobs from the messages of ended rounds. The messages stay in the feed.

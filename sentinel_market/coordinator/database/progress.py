@@ -63,7 +63,10 @@ class ProgressRepository(Repository):
         self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
     ) -> list[tuple[int, float]]:
         """Return a point for each of a swarm's rounds: the steps after it, and the mean of the updates that it pays."""
-        digests = [work.newest_update for entry in rounds for work in entry.work][-MAX_CURVE_UPDATES:]
+        digests: list[str] = []
+        for entry in rounds:
+            digests += [work.newest_update for work in entry.work]
+        digests = digests[-MAX_CURVE_UPDATES:]
         query = select(MESSAGES.c.digest, MESSAGES.c[metric]).where(
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
@@ -77,11 +80,10 @@ class ProgressRepository(Repository):
 
     def list_validation_points(self, job: Job, limit: int) -> list[ValidationPoint]:
         """Return the evaluations on which enough verifiers agree. At most `limit` messages per verifier are read."""
-        reports = [
-            (account, ValidationLossMessage.model_validate_json(row.text))
-            for account in job.terms.verifiers
-            for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account)
-        ]
+        reports = []
+        for account in job.terms.verifiers:
+            for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account):
+                reports.append((account, ValidationLossMessage.model_validate_json(row.text)))
         return find_agreed_points(reports, job.terms.threshold)
 
     def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
@@ -112,7 +114,7 @@ class ProgressRepository(Repository):
         """Return the first reports and rulings of a job."""
         messages = []
         for row in self._list_messages(job_id, ["report", "ruling"], limit):
-            with suppress(MalformedError):  # An earlier protocol version has stored it.
+            with suppress(MalformedError):  # Skip the messages of an earlier protocol version.
                 messages.append(open_envelope(Envelope(text=row.text, signature=row.signature)))
         return messages
 
@@ -142,7 +144,7 @@ class ProgressRepository(Repository):
         for row in self._engine.fetch(query):
             lease = leases[row.lease]
             held_ms = 1000 * (min(lease.ends_at, job.time) - lease.claimed_at)
-            computing_ms = min(row.total_ms, held_ms)  # A worker can state any time.
+            computing_ms = min(row.total_ms, held_ms)  # The total is unchecked, so cap it at the time in the slot.
             times[lease.id.slot] = computing_ms, held_ms - computing_ms
         return times
 

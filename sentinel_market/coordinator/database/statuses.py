@@ -69,7 +69,8 @@ def _list_superseded(newest_first: list[StoredStatus], worker_keys: Collection[s
     superseded = []
     accounts: dict[str, set[str]] = {"worker": set(), "verifier": set()}
     for stored in newest_first:
-        role, account = stored.status.role, stored.status.account
+        role = stored.status.role
+        account = stored.status.account
         if role == "worker" and stored.key in worker_keys:
             continue
         has_too_many_workers = role == "worker" and len(accounts[role]) >= MAX_SKIPPING_WORKERS

@@ -91,8 +91,10 @@ def require_space(
             f"have {submitter_bytes:,}; space is freed a day after a job's end, or ask the operator for more"
         )
     parameters = {"job_id": job_id, "party_role": party.role.value, "party_address": party.address}
-    sums = [int(value or 0) for value in connection.execute(_SELECT_ROLE_AND_PARTY_USAGE, parameters).one()]
-    role_used, used = Usage(*sums[:2]), Usage(*sums[2:])
+    row = connection.execute(_SELECT_ROLE_AND_PARTY_USAGE, parameters).one()
+    sums = [int(value or 0) for value in row]  # The sum of no rows is NULL.
+    role_used = Usage(*sums[:2])
+    used = Usage(*sums[2:])
     if not (used + usage).fits(limits.party):
         if limits.unaccepted is not None:
             raise StorageLimitError(

@@ -153,7 +153,9 @@ class GuardedHttpProtocol(H11Protocol):
 
     def _flush_seconds(self) -> float:
         """Return the time that the client may take to read the buffered bytes, at the minimum speed."""
-        return 0 if self.transport.is_closing() else self.transport.get_write_buffer_size() / MIN_BYTES_PER_SECOND
+        if self.transport.is_closing():
+            return 0
+        return self.transport.get_write_buffer_size() / MIN_BYTES_PER_SECOND
 
     def _stop_reading(self) -> None:
         """Stop reading, and close the connection after the linger time."""

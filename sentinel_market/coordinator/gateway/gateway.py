@@ -73,7 +73,8 @@ class Gateway:
         """Count a request of a job's party against the rate limit of its account."""
         self._admit(self._account_limiter, context, account, cost=1, subject="requests")
         context.is_party = True
-        self.charge_address(context, _PARTY_COST - 1)  # The middleware has charged 1, so this gives the rest back.
+        # The middleware has charged the address for a whole request. A party pays less, so refund the difference.
+        self.charge_address(context, _PARTY_COST - 1)
 
     def admit_listing(self, context: RequestContext, account: str) -> None:
         """Count an update of a listing against the rate limit of its account."""

@@ -60,7 +60,8 @@ def interpret_logs(
     """
     entries: list[Entry] = []
     for log, credits in _attach_credits(logs):
-        job_id, time = log.args["job"].hex(), block_times[log.block]
+        job_id = log.args["job"].hex()
+        time = block_times[log.block]
         if log.name == "RoundClosed":
             rows = _interpret_round(log, credits, pasts[job_id], time=time, coordinator=coordinator)
         elif log.name == "StakeSlashed":
@@ -101,7 +102,8 @@ def _interpret_round(
     log: ChainEvent, credits: Sequence[tuple[str, int]], past: JobPast, *, time: int, coordinator: str
 ) -> Iterator[dict[str, Any]]:
     """Yield the round, and then its payments. The market pays workers, verifiers and the coordinator, in this order."""
-    record, previous = decode_record(log.args["record"]), past.newest_round
+    record = decode_record(log.args["record"])
+    previous = past.newest_round
     steps_before = 0 if previous is None else previous.steps
     # The contract checks a record's work but not its cursors, so the work bounds the steps that are counted.
     steps = max(0, min(record.total_steps - steps_before, sum(work.steps for work in record.work)))

@@ -81,7 +81,8 @@ class Indexer:
         # Only the state at the newest block is read, because most nodes forget older ones.
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:
-            self._store.put_jobs(head, {job_id: self._chain.market.find_job(job_id, block=newest) for job_id in stale})
+            jobs = {job_id: self._chain.market.find_job(job_id, block=newest) for job_id in stale}
+            self._store.put_jobs(head, jobs)
         # A full batch means that more stale jobs may remain.
         if len(stale) == _MAX_READS:
             return False
@@ -90,9 +91,11 @@ class Indexer:
 
     def _index_blocks(self, head: IndexHead, newest: int) -> None:
         """Index the next blocks, or roll back the last ones after a reorganization."""
-        chain, network = self._chain, self._chain.network
+        chain = self._chain
+        network = self._chain.network
         # Unconfirmed blocks are read again, because a node that lags answers with no logs for the blocks that it lacks.
-        first = max(network.deployed_block, head.block + 1 - min(network.confirmations, self._blocks_per_request // 2))
+        overlap = min(network.confirmations, self._blocks_per_request // 2)
+        first = max(network.deployed_block, head.block + 1 - overlap)
         last = min(newest, first + self._blocks_per_request - 1)
         last_hash = self._find_hash(last, newest)
         head_hash = self._find_hash(head.block, newest) if head.block_hash else ""
@@ -125,7 +128,8 @@ class Indexer:
         last_time = chain.reader.block_time(last) if last_hash else head.time
         new_head = IndexHead(block=last, block_hash=last_hash, time=last_time)
 
-        hashes = {(head.block, head_hash), (last, last_hash), *((entry.block, entry.block_hash) for entry in logs)}
+        hashes = {(head.block, head_hash), (last, last_hash)}
+        hashes.update((entry.block, entry.block_hash) for entry in logs)
         block_times = {entry.block: chain.reader.block_time(entry.block) for entry in logs}
         # If a hash has changed, the chain was reorganized during this step, so the batch is discarded.
         if all(chain.block_hash(block) == block_hash for block, block_hash in hashes if block_hash):

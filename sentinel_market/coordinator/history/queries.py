@@ -102,7 +102,8 @@ class History:
 
     def list_accepted(self) -> list[Job]:
         """Return the accepted jobs whose feeds are still stored."""
-        return self._list_jobs(INDEX_JOBS.c.job.in_(select(JOBS.c.job).filter_by(is_accepted=True)), limit=None)
+        accepted = select(JOBS.c.job).filter_by(is_accepted=True)
+        return self._list_jobs(INDEX_JOBS.c.job.in_(accepted), limit=None)
 
     def get_spec(self, job_id: str) -> JobSpec | None:
         """Return a job's settings for display, also in an older protocol version, or None if they are not stored."""
@@ -134,7 +135,8 @@ class History:
     def sample_rounds(self, job_id: str, *, limit: int) -> list[Round]:
         """Return up to `limit` evenly spaced rounds of a job, always including the newest."""
         ids = self._engine.fetch_column(select(INDEX_EVENTS.c.id).filter_by(job=job_id, kind="round"))
-        sampled = sorted(ids, reverse=True)[:: len(ids) // limit + 1]
+        stride = len(ids) // limit + 1
+        sampled = sorted(ids, reverse=True)[::stride]
         query = select(INDEX_EVENTS.c.details).where(INDEX_EVENTS.c.id.in_(sampled)).order_by(INDEX_EVENTS.c.id.desc())
         return [_ROUND.validate_json(details) for details in self._engine.fetch_column(query)]
 
@@ -191,7 +193,11 @@ class History:
         today = 0 if head is None else head.time // DAY * DAY
         midnights = range(max(0, today - (days - 1) * DAY), today + 1, DAY)
         totals = self._fetch(select(INDEX_TOTALS).where(INDEX_TOTALS.c.day >= midnights[0]).filter_by(account=account))
-        return {day // DAY: _sum_pay([row for row in totals if row.day == day])["earned"] for day in midnights}
+        earnings = {}
+        for midnight in midnights:
+            rows = [row for row in totals if row.day == midnight]
+            earnings[midnight // DAY] = _sum_pay(rows)["earned"]
+        return earnings
 
     def list_leaders(self, *, job_id: str = ALL_JOBS, limit: int = 20) -> list[Leader]:
         """Return the workers that were paid the most, in one job or in all. Banned accounts are left out."""
@@ -230,14 +236,19 @@ class History:
         if not job_ids:
             reports = self._database.progress.list_reports()
             job_ids = [report.job for report in reports if self._digest_report(report) == case_id]
-        return next((entry for entry in self._iterate_cases(job_ids[:1]) if entry.case.id == case_id), None)
+        for entry in self._iterate_cases(job_ids[:1]):
+            if entry.case.id == case_id:
+                return entry
+        return None
 
     def list_account_cases(self, account: str, *, limit: int = 50) -> list[JobCase]:
         """Return the cases that an account has reported, or in which it is accused."""
         reports = self._database.progress.list_reports()
         totals = select(INDEX_TOTALS.c.job).filter_by(account=account, day=ALL_DAYS)
-        is_reported = INDEX_TOTALS.c.job.in_({report.job for report in reports}) & (INDEX_TOTALS.c.kind == "claimed")
-        is_involved = INDEX_JOBS.c.job.in_(totals.where(is_reported | INDEX_TOTALS.c.kind.in_(("slashed", "reporter"))))
+        reported_jobs = {report.job for report in reports}
+        may_be_accused = INDEX_TOTALS.c.job.in_(reported_jobs) & (INDEX_TOTALS.c.kind == "claimed")
+        has_part_in_slash = INDEX_TOTALS.c.kind.in_(("slashed", "reporter"))
+        is_involved = INDEX_JOBS.c.job.in_(totals.where(may_be_accused | has_part_in_slash))
         has_reported = INDEX_JOBS.c.job.in_({report.job for report in reports if report.reporter == account})
         query = select(INDEX_JOBS.c.job).where(is_involved | has_reported).order_by(INDEX_JOBS.c.number.desc())
         cases = self._iterate_cases(self._engine.fetch_column(query.limit(limit)))

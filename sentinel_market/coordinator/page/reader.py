@@ -65,7 +65,8 @@ class ViewReader:
 
     def read_market(self, listings: Sequence[Listing], open_jobs: Sequence[Job]) -> MarketView:
         """Return the view of the market. `open_jobs` must be ordered from the oldest to the newest."""
-        chain, history = self._chain, self._history
+        chain = self._chain
+        history = self._history
         admitted = chain.registry.list_verifiers()
         leaders = history.list_leaders(limit=_LEADERS)
         newest_open = [(job, history.get_spec(job.id)) for job in reversed(open_jobs[-JOBS_PER_PAGE:])]
@@ -142,12 +143,24 @@ class ViewReader:
 
     def read_account(self, address: str) -> AccountView:
         """Return the view of a checksummed address."""
-        chain, history = self._chain, self._history
+        chain = self._chain
+        history = self._history
         block = chain.block_number()
         leases = chain.market.list_held_leases(address, block=block)[:_MAX_ROWS]
-        account, totals = chain.vault.get_account(address, block=block), history.get_account(address)
+        account = chain.vault.get_account(address, block=block)
+        totals = history.get_account(address)
         cases = history.list_account_cases(address, limit=_MAX_ROWS)
-        parties = [address, *(party for row in cases for party in (row.worker, row.case.report.reporter))]
+        parties = [address]
+        for row in cases:
+            parties += [row.worker, row.case.report.reporter]
+        reservations = []
+        for lease in leases:
+            job = chain.market.get_job(lease.job, block=block)
+            reservations.append(build_reservation_view(job, lease))
+        machines = []
+        for listing, expires_at in self._database.listings.find_last([address]):
+            offline_since = None if expires_at > time.time() else expires_at
+            machines.append(MachineView(listing=build_listing_view(listing), offline_since=offline_since))
         return AccountView(
             address=address,
             is_banned=account.banned,
@@ -162,15 +175,10 @@ class ViewReader:
             unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
             burnt_deposits=show_amount(totals.burnt_deposits),
             drops=history.list_drops(address),
-            reservations=[
-                build_reservation_view(chain.market.get_job(lease.job, block=block), lease) for lease in leases
-            ],
+            reservations=reservations,
             jobs=[build_job_row(row) for row in history.list_account_jobs(address, limit=_MAX_ROWS)],
             reports=[build_report_view(row) for row in cases],
-            machines=[
-                MachineView(listing=build_listing_view(listing), offline_since=None if until > time.time() else until)
-                for listing, until in self._database.listings.find_last([address])
-            ],
+            machines=machines,
             symbol=currency_symbol(),
             daily_earnings=[
                 (day, float(format_amount(pay))) for day, pay in history.list_daily_earnings(address).items()
@@ -220,7 +228,8 @@ class ViewReader:
 
     def _explain_wait(self, job: Job, spec: JobSpec | None) -> Wait:
         if job.has_ended:
-            return Wait(explain_end(job, [stored.status for stored in self._database.statuses.list_statuses(job.id)]))
+            statuses = [stored.status for stored in self._database.statuses.list_statuses(job.id)]
+            return Wait(explain_end(job, statuses))
         return self._stalls.explain(job, spec)
 
     def _list_findings(self, job: Job) -> list[tuple[str, FindingMessage]]:

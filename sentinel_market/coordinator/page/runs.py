@@ -7,7 +7,6 @@ next few of a sweep over all pools, and only more pledged money displaces a list
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
 from threading import Lock
 from typing import Final
 
@@ -46,11 +45,19 @@ class RunReader(ViewReader):
         """
         numbers = range(self._chain.pools.pool_count(), 0, -1)
         sweep = self._unswept or numbers
+        candidates = {*self._listed, *sweep[:SWEEP_POOLS]}
         # A reorganization of the chain can remove a pool.
-        pools = [self._chain.pools.get_pool(n) for n in {*self._listed, *sweep[:SWEEP_POOLS]} if n in numbers]
+        pools = [self._chain.pools.get_pool(number) for number in candidates if number in numbers]
         ranked = sorted(filter(_is_current, pools), key=lambda pool: (-pool.pledged, pool.number))
-        runs = list(islice((run for run in map(self._summarize_run, ranked) if not run.problem), MAX_LISTED))
-        self._listed, self._unswept = [run.number for run in runs], sweep[SWEEP_POOLS:]
+        runs = []
+        for pool in ranked:
+            run = self._summarize_run(pool)
+            if not run.problem:
+                runs.append(run)
+            if len(runs) == MAX_LISTED:
+                break
+        self._listed = [run.number for run in runs]
+        self._unswept = sweep[SWEEP_POOLS:]
         return runs
 
     def read_run(self, number: int, listings: Sequence[Listing]) -> RunDetailView:
@@ -60,7 +67,9 @@ class RunReader(ViewReader):
             pool = chain.pools.get_pool(number)
         except ConfigError:
             raise HTTPException(404, "there is no pool with this number") from None
-        job, terms, network = pool.job, pool.terms, chain.network
+        job = pool.job
+        terms = pool.terms
+        network = chain.network
         spec, _, problem = self._read_opening(pool)
         prices = []
         if spec and not problem:

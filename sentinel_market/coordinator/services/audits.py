@@ -72,7 +72,9 @@ class AuditService:
     def sum_audits(self, verifier: str) -> AuditTotals:
         """Return a verifier's totals over the recent jobs."""
         jobs = list(self.jobs.values())  # The background task may add a job meanwhile.
-        tallies = [tally for audits in jobs for tally in audits.tallies if tally.verifier == verifier]
+        tallies = []
+        for audits in jobs:
+            tallies += [tally for tally in audits.tallies if tally.verifier == verifier]
         return AuditTotals(
             owed=sum(tally.owed for tally in tallies),
             proven=sum(tally.proven for tally in tallies),

@@ -170,7 +170,8 @@ class Authorizer:
         self, job: Job, token: AccessToken, roles: Collection[Role], max_age: float | None
     ) -> Party | None:
         """Return the token's party. If it has several roles, the one with the larger storage limit counts."""
-        key, account = token.signer, token.account
+        key = token.signer
+        account = token.account
         if account in job.terms.verifiers and await self._is_verifier(token, max_age):
             return Party(Role.VERIFIER, account)
         if count_slots(job, key):
@@ -203,7 +204,9 @@ class Authorizer:
         """Return the signer as a party, or None if it does not have the role that this kind of message requires."""
         message = signed.message
         if isinstance(message, AnswerMessage):
-            return Party(Role.SUBMITTER, job.submitter) if signed.signer == await self._get_answering_key(job) else None
+            if signed.signer == await self._get_answering_key(job):
+                return Party(Role.SUBMITTER, job.submitter)
+            return None
         if isinstance(message, WorkerMessage | QuestionMessage) and message.worker is not None:
             lease = await self._get_lease(job, message.worker)
             is_author = lease is not None and lease.key == signed.signer
@@ -212,7 +215,8 @@ class Authorizer:
         # An account can register anybody's key as its hot key, so several accounts may match. The sender is preferred.
         accounts = sorted(job.terms.verifiers, key=lambda account: account != sender.address)
         if isinstance(message, RulingMessage):
-            role, accounts = Role.JUDGE, [message.verifier]
+            role = Role.JUDGE
+            accounts = [message.verifier]
         elif isinstance(message, ReportMessage):
             accounts = [account for account in accounts if account == message.report.reporter]
         elif isinstance(message, AuditMessage | LinkMessage):
@@ -241,7 +245,9 @@ class Authorizer:
         return is_owner and await self._acts_for(token.signer, token.account, max_age)
 
     async def _is_staker(self, token: AccessToken, max_age: float | None) -> bool:
-        account = await self._chain.get_account(token.account, _ACCOUNT_MAX_AGE_SECONDS if max_age is None else max_age)
+        if max_age is None:
+            max_age = _ACCOUNT_MAX_AGE_SECONDS
+        account = await self._chain.get_account(token.account, max_age)
         has_stake = account.stake >= self._chain.min_stake
         return has_stake and not account.banned and token.signer in (token.account, account.hot_key)
 
@@ -264,12 +270,12 @@ class Authorizer:
     async def _find_lease(self, job: Job, key: str) -> Lease | None:
         """Return a recent lease that has signed with this key."""
         newest = [slot.newest.id for slot in job.slots if slot.newest is not None]
-        earlier = [
-            LeaseId(worker.slot, worker.lease - distance)
-            for distance in range(1, _MAX_FORMER_WORKERS + 1)
-            for worker in newest
-            if worker.lease > distance
-        ]
+        # Go back one lease at a time in all slots, so that the limit keeps the most recent leases of each.
+        earlier = []
+        for distance in range(1, _MAX_FORMER_WORKERS + 1):
+            for worker in newest:
+                if worker.lease > distance:
+                    earlier.append(LeaseId(worker.slot, worker.lease - distance))
         for worker in newest + earlier[:_MAX_FORMER_WORKERS]:
             lease = await self._get_lease(job, worker)
             if lease is not None and lease.key == key:

@@ -201,7 +201,8 @@ class ChainCache:
             await asyncio.sleep(max(0, entry.tried_at + self.block_seconds / 4 - time.monotonic()))
             entry.tried_at = time.monotonic()
             entry.value = await asyncio.get_running_loop().run_in_executor(partition.threads, read)
-            entry.read_at, entry.error = entry.tried_at, ""
+            entry.read_at = entry.tried_at
+            entry.error = ""
         except Exception as error:  # noqa: BLE001
             # Whatever a node answers, the requests that wait must get an answer, and the next read may succeed.
             if not entry.error:

@@ -24,11 +24,15 @@ async def copy_start(coordinator: Coordinator, access: JobAccess, spec: JobSpec,
         HTTPException: The checkpoint is unpaid or the sender may not download it (403), or it is not stored (410).
         StorageLimitError: The checkpoint does not fit the sender's quota.
     """
-    blobs, job, manifest = coordinator.blobs, access.job, spec.start.checkpoint
+    blobs = coordinator.blobs
+    job = access.job
+    manifest = spec.start.checkpoint
     earlier = await coordinator.jobs.authorize(earlier_id, access.token, ALL_ROLES)
     inputs = await blobs.run_in_thread(list_initial_inputs, coordinator, earlier.job, spec)
     sizes = {}
-    for digest in (*inputs - {spec.data.digest, manifest}, manifest):  # With its manifest, a checkpoint is complete.
+    stages = inputs - {spec.data.digest, manifest}
+    # The manifest is copied last, so whoever finds it also finds all its stages.
+    for digest in (*stages, manifest):
         size = await blobs.get_size(earlier_id, digest)
         if size is None:
             raise HTTPException(410, f"job {earlier.job.number} lacks this checkpoint; continue from its newest")

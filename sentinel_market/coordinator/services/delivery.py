@@ -90,7 +90,8 @@ async def _is_in_exchange(coordinator: Coordinator, access: JobAccess, digest: s
 
 async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
     """Return whether a blob is the party's own, an input of the job, or paid. A miss in the cache refreshes it."""
-    job, paid = access.job, access.state.paid
+    job = access.job
+    paid = access.state.paid
     if digest in paid.digests:
         return True
     uploader = Party(Role.SUBMITTER, job.submitter) if access.party.role is Role.BACKER else access.party
@@ -105,7 +106,8 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
 
 async def _is_newly_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
     """Refresh the cache of the job's inputs and paid blobs, and return whether it has this blob."""
-    job, paid = access.job, access.state.paid
+    job = access.job
+    paid = access.state.paid
     # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
     # The cached job usually has that record already, and fresh reads are rate-limited.
     for max_age in (None, FRESH):
@@ -144,10 +146,12 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
 
     recent: list[RoundRecord] = []
     for record in chain(coordinator.chain.client.market.iter_records(job, after=paid.newest_record), paid.recent):
-        recent = [*recent, record][:_RECENT_RECORDS]
+        if len(recent) < _RECENT_RECORDS:
+            recent.append(record)
         paid.missing.add(record.checkpoint)
         paid.digests.update(_list_paid_updates(coordinator, job, record))
-    paid.recent, paid.newest_record = recent, job.newest_record
+    paid.recent = recent
+    paid.newest_record = job.newest_record
 
     paid.missing = paid.missing - paid.digests - {NO_CHECKPOINT}
     if paid.missing:
@@ -168,8 +172,11 @@ def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) 
     A single replica has one update per step, and `previous` links them. A swarm's record pays only one update of
     each worker, so `previous` is not followed there.
     """
-    blobs, digests = [], [work.newest_update for work in record.work]
-    num_updates = min((work.steps for work in record.work), default=0) if job.terms.round_kind.runs_ahead else 1
+    blobs = []
+    digests = [work.newest_update for work in record.work]
+    num_updates = 1
+    if job.terms.round_kind.runs_ahead:
+        num_updates = min((work.steps for work in record.work), default=0)
     for _ in range(num_updates):
         updates = coordinator.database.messages.list_updates(job.id, digests)
         if not updates:

@@ -138,9 +138,11 @@ class DirectoryService:
         reads = [self._chain.get_job(job_id, max_age) for job_id in candidates]
         jobs = [job for job in await asyncio.gather(*reads) if job is not None]
         self._closed_jobs.update(job.id for job in jobs if job.is_closed)
-        open_jobs = [
-            job for job in jobs if job.is_accepted and not job.is_closed and any(slot.vacant for slot in job.slots)
-        ]
+        open_jobs = []
+        for job in jobs:
+            has_vacancy = any(slot.vacant for slot in job.slots)
+            if job.is_accepted and not job.is_closed and has_vacancy:
+                open_jobs.append(job)
         open_jobs.sort(key=lambda job: job.number)
         return select_listed([job.id for job in open_jobs], turn=int(time.time()) // _TURN_SECONDS)
 

@@ -85,7 +85,8 @@ class FeedService:
 
         Posting the same message again succeeds and changes nothing.
         """
-        job, spec = access.job, access.state.spec
+        job = access.job
+        spec = access.state.spec
         try:
             signed = open_envelope(envelope)
             if isinstance(signed.message, AuditMessage):
@@ -114,7 +115,8 @@ class FeedService:
         """Raise MalformedError unless a proof is valid. A verifier could make up an update with its own audit key."""
         try:
             await self._authorizer.require_author(access.job, open_proof(proof), sender=access.party)
-        except HTTPException as error:  # After a 403 the verifier would send it again, ahead of its votes.
+        except HTTPException as error:
+            # A verifier retries after status 403, so the invalid proof would block the votes behind it.
             raise MalformedError(error.detail) from None
 
     async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:
@@ -155,13 +157,17 @@ class FeedService:
             # Take the event before the read, so that no message is missed.
             event = self._heads[job_id].events.setdefault(topic, asyncio.Event())
             # A reader that does not wait must also see what another coordinator has committed a moment ago.
-            may_use_memory = self._database.engine.sees_all_writes if wait else not self._database.engine.is_shared
+            if wait:
+                may_use_memory = self._database.engine.sees_all_writes
+            else:
+                may_use_memory = not self._database.engine.is_shared
             page = self._read_memory(job_id, after, topic) if may_use_memory else None
             page = page or await self._read_database(job_id, after, topic)
             if changed_block is not None:
                 page = page.model_copy(update={"changed_block": self._watcher.get_changed_block(job_id)})
-            # A position below `after` means that messages were lost, so the reader must start again.
-            has_news = page.envelopes or page.position < after or changed_block not in (None, page.changed_block)
+            has_lost_messages = page.position < after  # The reader must then start again.
+            has_job_changed = changed_block not in (None, page.changed_block)
+            has_news = page.envelopes or has_lost_messages or has_job_changed
             if has_news or wait == 0 or self._is_stopping:
                 return page
             try:

@@ -86,7 +86,7 @@ async def run_retention(coordinator: Coordinator) -> None:
     while True:
         try:
             if time.monotonic() >= next_sweep:
-                next_sweep = time.monotonic() + _SWEEP_RETRY_SECONDS  # This applies if the sweep fails.
+                next_sweep = time.monotonic() + _SWEEP_RETRY_SECONDS  # A sweep that fails is retried sooner.
                 await _sweep_ended_jobs(coordinator)
                 next_sweep = time.monotonic() + _SWEEP_SECONDS
                 handled_records = {}
@@ -111,7 +111,8 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
     record = None if job is None else await coordinator.chain.get_newest_record(job)
     if job is None or record is None:
         return job_id
-    state, round_kind = coordinator.jobs.states.get(job_id), job.terms.round_kind
+    state = coordinator.jobs.states.get(job_id)
+    round_kind = job.terms.round_kind
 
     def can_expire(header: bytes) -> bool:
         return is_microbatch(header) or (round_kind.merges_updates and is_update(header))
@@ -135,14 +136,20 @@ def _list_ended_topics(coordinator: Coordinator, job: Job, spec: JobSpec) -> lis
     """
     runs = []
     with contextlib.suppress(MalformedError):
-        for record, parent in islice(pairwise(coordinator.chain.client.market.iter_records(job)), _ENDED_ROUNDS):
-            runs += [replica.run for replica in plan_round(job.id, spec, parent, record.parent).replicas]
-    return [stage_topic(run, stage) for run in runs for stage in range(job.terms.stages)]
+        newest_first = coordinator.chain.client.market.iter_records(job)
+        for record, parent in islice(pairwise(newest_first), _ENDED_ROUNDS):
+            plan = plan_round(job.id, spec, parent, record.parent)
+            runs += [replica.run for replica in plan.replicas]
+    topics = []
+    for run in runs:
+        topics += [stage_topic(run, stage) for stage in range(job.terms.stages)]
+    return topics
 
 
 async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Pruning) -> None:
     """Prune the updates and checkpoints that a newer, fully uploaded checkpoint supersedes, once per interval."""
-    job, state = coordinator.chain.peek_job(job_id), coordinator.jobs.states.get(job_id)
+    job = coordinator.chain.peek_job(job_id)
+    state = coordinator.jobs.states.get(job_id)
     if job is None or state is None or state.spec is None or state.spec.rounds.keep_history:
         return
     due_steps = _find_due_steps(state.spec, job, pruning)
@@ -158,7 +165,8 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
                 return
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
                 _delete_before(coordinator, confirmed, record)
-                pruning.base, pruning.steps = coordinator.chain.domain.record_digest(record), record.total_steps
+                pruning.base = coordinator.chain.domain.record_digest(record)
+                pruning.steps = record.total_steps
                 pruning.rounds = confirmed.rounds - age
                 return
 
@@ -206,8 +214,10 @@ def _discard(coordinator: Coordinator, job_id: str, digests: Sequence[str], *, i
     """
     holders = coordinator.database.messages.find_holders(job_id, [*digests, *indexes])
     for index in holders.keys() & indexes:
-        holders = dict.fromkeys(expand_indexes(coordinator, job_id, [index]), holders[index]) | holders
-    coordinator.database.blobs.transfer(job_id, {digest: holders[digest] for digest in holders.keys() & digests})
+        for digest in expand_indexes(coordinator, job_id, [index]):
+            holders.setdefault(digest, holders[index])
+    still_named = {digest: holders[digest] for digest in digests if digest in holders}
+    coordinator.database.blobs.transfer(job_id, still_named)
     _delete_blobs(coordinator, job_id, [digest for digest in digests if digest not in holders])
 
 
@@ -262,13 +272,17 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
     kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
-        kept.update(_select_blobs(coordinator, job.id, digests, lambda p: is_update(p) or is_part_of_checkpoint(p)))
+        kept.update(_select_blobs(coordinator, job.id, digests, _is_needed_for_rebuild))
     spec = coordinator.jobs.states[job.id].spec
     if spec and spec.tokenizer:
         kept.add(spec.tokenizer.digest)
     if job.time < job.ends_at + KEEP_DATA_SECONDS:
         kept |= list_inputs(coordinator, job)
     _delete_blobs(coordinator, job.id, list(digests - kept))
+
+
+def _is_needed_for_rebuild(prefix: bytes) -> bool:
+    return is_update(prefix) or is_part_of_checkpoint(prefix)
 
 
 def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
@@ -280,7 +294,11 @@ def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
         state.saved_until = job.newest_record
     points = coordinator.database.progress.list_validation_points(job, _MAX_VALIDATION_LOSSES)
     trained = [point for point in points if point.steps > 0]
-    return state.saved_checkpoints | {best.checkpoint for best in (find_best(points), find_best(trained)) if best}
+    kept = set(state.saved_checkpoints)
+    for best in (find_best(points), find_best(trained)):
+        if best:
+            kept.add(best.checkpoint)
+    return kept
 
 
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:
@@ -295,7 +313,9 @@ def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collect
         return
     indexes = coordinator.database.messages.list_indexes(job.id)
     kept = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, indexes)
-    evictable = [{digest: size for digest, size in sizes.items() if digest not in kept} for sizes in former]
+    evictable = []
+    for sizes in former:
+        evictable.append({digest: size for digest, size in sizes.items() if digest not in kept})
     largest = max(evictable, key=lambda sizes: sum(sizes.values()))
     _delete_blobs(coordinator, job.id, list(largest))
 

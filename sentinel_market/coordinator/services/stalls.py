@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import threading
 import time
-from functools import partial
 from typing import Final
 
 from sentinel_market.coordinator.database.database import Database
@@ -27,7 +26,8 @@ class StallService:
         self._database = database
         self._history = history
         self._blocks = blocks
-        self._count, self._count_expires_at = 0, -math.inf
+        self._count = 0
+        self._count_expires_at = -math.inf
         self._count_lock = threading.Lock()
 
     def measure_halt(self) -> int:
@@ -38,7 +38,8 @@ class StallService:
     def explain(self, job: Job, spec: JobSpec | None) -> Wait:
         """Return what a job is waiting for."""
         statuses = [stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)]
-        recorded_at, halt = self._find_progress_time(job), self.measure_halt()
+        recorded_at = self._find_progress_time(job)
+        halt = self.measure_halt()
         return explain_wait(
             job, spec, statuses, recorded_at=recorded_at, halt=halt, contact_seconds=self._contact_seconds
         )
@@ -48,15 +49,25 @@ class StallService:
         with self._count_lock:
             start = time.monotonic()
             if start >= self._count_expires_at:
-                check = partial(is_stalled, halt=self.measure_halt(), contact_seconds=self._contact_seconds)
-                running = self._history.list_running()
-                self._count = sum(check(job, spec, recorded_at=self._find_progress_time(job)) for job, spec in running)
-                self._count_expires_at = start + (time.monotonic() - start) / _COUNT_SHARE
+                self._count = self._count_stalled()
+                # Keep a slow count for longer, so that counting takes only a fixed share of the time.
+                seconds = time.monotonic() - start
+                self._count_expires_at = start + seconds / _COUNT_SHARE
             return self._count
+
+    def _count_stalled(self) -> int:
+        halt = self.measure_halt()
+        count = 0
+        for job, spec in self._history.list_running():
+            recorded_at = self._find_progress_time(job)
+            if is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=self._contact_seconds):
+                count += 1
+        return count
 
     def _find_progress_time(self, job: Job) -> int:
         """Apply `find_progress_time` to the indexed records. If the index lags, the job has just progressed."""
         rounds = self._history.list_rounds(job.id, limit=MAX_RECORD_TIMES)
         if not rounds or rounds[0].number + 1 < job.rounds:
             return job.time
-        return find_progress_time([entry.time for entry in reversed(rounds) if entry.steps == rounds[0].steps])
+        times_since_last_step = [entry.time for entry in reversed(rounds) if entry.steps == rounds[0].steps]
+        return find_progress_time(times_since_last_step)

@@ -73,7 +73,8 @@ class ChainWatcher:
         head = self._chain.block_number()
         # The ranges overlap, because a node that lags answers without the events of the blocks that it lacks.
         first = max(0, self._head - POOL_LAG)
-        previous_time, self._head_time = self._head_time, self._chain.reader.block_time(head)
+        previous_time = self._head_time
+        self._head_time = self._chain.reader.block_time(head)
         has_gap = head - first >= MAX_LOG_BLOCKS or self._head_time - previous_time >= _TIME_JUMP_SECONDS
         if has_gap or self._blocks[_ALL_JOBS] == UNKNOWN_BLOCK:
             self._head = head

@@ -117,7 +117,8 @@ class S3BlobStore(BlobStore):
         if data is not None:
             return io.BytesIO(data)
         with contextlib.suppress(FileNotFoundError), _as_os_error():
-            return cast("BinaryIO", _ObjectReader(self._client.get_object(**self._locate_blob(job_id, digest))["Body"]))
+            response = self._client.get_object(**self._locate_blob(job_id, digest))
+            return cast("BinaryIO", _ObjectReader(response["Body"]))
         return None
 
     def presign(self, job_id: str, digest: str) -> str | None:
@@ -153,7 +154,8 @@ class S3BlobStore(BlobStore):
         paginator = self._client.get_paginator("list_objects_v2")
         with _as_os_error():
             for page in paginator.paginate(Bucket=self._bucket, Prefix=f"{self._prefix}{job_id}/"):
-                self.delete(job_id, *(entry["Key"].rpartition("/")[2] for entry in page.get("Contents", [])))
+                digests = [entry["Key"].rpartition("/")[2] for entry in page.get("Contents", [])]
+                self.delete(job_id, *digests)
 
     def _locate_blob(self, job_id: str, digest: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": f"{self._prefix}{job_id}/{digest}"}

@@ -40,7 +40,8 @@ def upgrade_schema(connection: Connection) -> None:
     """
     scripts = ScriptDirectory(_DIRECTORY)
     context = MigrationContext.configure(connection)
-    revision, head = context.get_current_revision(), scripts.get_current_head()
+    revision = context.get_current_revision()
+    head = scripts.get_current_head()
     if revision is not None and revision not in {script.revision for script in scripts.walk_revisions()}:
         raise ConfigError(
             f"the coordinator's database has schema {revision}, which this program cannot migrate to {head}; "

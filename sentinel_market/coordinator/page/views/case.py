@@ -117,7 +117,9 @@ def build_case_view(
     accusation: Accusation, job: Job, rewards: Sequence[Event], *, spec: JobSpec | None, names: dict[str, str]
 ) -> CaseView:
     """Return the view of an accusation."""
-    finding, case, step = accusation.finding, accusation.case, accusation.find_step(spec)
+    finding = accusation.finding
+    case = accusation.case
+    step = accusation.find_step(spec)
     return CaseView(
         case_id=None if case is None else case.id,
         status=accusation.status,

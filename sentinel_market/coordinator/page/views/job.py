@@ -212,7 +212,8 @@ def build_job_view(
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
-    audits, swarm_rounds = [], []
+    audits = []
+    swarm_rounds = []
     if spec is not None and spec.is_swarm:
         swarm_rounds = list_swarm_rounds(spec, voted, progress.accusations, progress.audits)
     elif progress.audits:
@@ -256,16 +257,7 @@ def build_job_view(
         events=describe_events(progress.events, voted),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,
-        findings=[
-            AccusationSummary(
-                id=accusation.id,
-                worker=accusation.worker,
-                step=accusation.find_step(spec),
-                cause=None if accusation.finding is None else accusation.finding.trigger,
-                status=accusation.status,
-            )
-            for accusation in progress.accusations
-        ],
+        findings=[_summarize_accusation(accusation, spec) for accusation in progress.accusations],
     )
 
 
@@ -314,16 +306,27 @@ def list_terms(terms: Terms) -> list[tuple[str, str]]:
     ]
 
 
+def _summarize_accusation(accusation: Accusation, spec: JobSpec | None) -> AccusationSummary:
+    return AccusationSummary(
+        id=accusation.id,
+        worker=accusation.worker,
+        step=accusation.find_step(spec),
+        cause=None if accusation.finding is None else accusation.finding.trigger,
+        status=accusation.status,
+    )
+
+
 def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
     """Return the slots by replica and stage. The roster decides who shares a pipeline."""
-    stages, holders = job.terms.stages, job.holders
+    stages = job.terms.stages
+    holders = job.holders
     roster = progress.record.roster[: len(job.slots)] if progress.record is not None else ()
     # A cell's index is `replica * stages + stage`, as in the roster. Workers that have left are skipped.
-    roster_index_by_slot = {
-        worker.slot: index
-        for index, worker in enumerate(roster)
-        if worker in holders and worker.slot % stages == index % stages
-    }
+    roster_index_by_slot = {}
+    for index, worker in enumerate(roster):
+        is_in_own_stage = worker.slot % stages == index % stages
+        if worker in holders and is_in_own_stage:
+            roster_index_by_slot[worker.slot] = index
     cells = {}
     for index in roster_index_by_slot.values():
         holder = holders[roster[index]]
@@ -341,7 +344,10 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
         other_slots = [slot for slot in indices if slot not in roster_index_by_slot]
         for index, slot in zip(free_indices, other_slots, strict=True):
             cells[index] = _build_idle_slot(job, slot, is_stalled=progress.wait.is_stalled)
-    return [[cells[replica * stages + stage] for stage in range(stages)] for replica in range(job.terms.replicas)]
+    grid = []
+    for replica in range(job.terms.replicas):
+        grid.append([cells[replica * stages + stage] for stage in range(stages)])
+    return grid
 
 
 def _build_idle_slot(job: Job, number: int, *, is_stalled: bool) -> SlotView:

@@ -178,6 +178,10 @@ def build_market_view(
     workers = [listing for listing in ranked if listing.role == "worker"]
     verifiers = [listing for listing in ranked if listing.role == "verifier"]
     shown = workers[:_LISTINGS_PER_ROLE] + verifiers[:_LISTINGS_PER_ROLE]
+    open_job_views = []
+    for job, spec, summary in open_jobs:
+        if spec is not None and any(slot.vacant for slot in job.slots):
+            open_job_views.append(_build_open_job_view(job, spec, summary))
     return MarketView(
         has_faucet=network.faucet,
         symbol=network.symbol,
@@ -200,11 +204,7 @@ def build_market_view(
         classes=_count_classes(listings),
         leaderboard=build_leaderboard(leaders),
         names=names | {listing.account: listing.name for listing in shown if listing.name},
-        open_jobs=[
-            _build_open_job_view(job, spec, summary)
-            for job, spec, summary in open_jobs
-            if spec is not None and any(slot.vacant for slot in job.slots)
-        ],
+        open_jobs=open_job_views,
     )
 
 

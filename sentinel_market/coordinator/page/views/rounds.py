@@ -115,7 +115,9 @@ def list_swarm_rounds(
 def _build_swarm_round(
     spec: JobSpec, voted: VotedRound, accusations: Sequence[Accusation], audits: JobAudits | None
 ) -> SwarmRoundView:
-    before, after, num_stages = voted.before, voted.after, spec.parallelism.stages
+    before = voted.before
+    after = voted.after
+    num_stages = spec.parallelism.stages
     view = SwarmRoundView(steps=after.steps, outcomes={}, paid_steps={})
     if not len(before.cursors) == len(after.cursors) == spec.parallelism.replicas:
         return view
