@@ -9,6 +9,8 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
+from sentinel_market.coordinator.api.openapi import BODY_ERRORS
+
 Json = dict[str, Any]
 
 _BOUNDS = {
@@ -20,6 +22,16 @@ _BOUNDS = {
     "maxItems": "at most {} items",
 }
 _NAMED_PATTERNS = {"^[0-9a-f]{64}$": "digest", "^0x[0-9a-fA-F]{40}$": "address"}
+_PAGE_TAG = "Web page"
+"""The models that only these routes return follow the page's layout, and are left to openapi.json."""
+_COMMON_ERRORS = {
+    "responses": ("Every route", (429, 503, 507)),
+    "security": ("A route with a token", (401, 403)),
+    "parameters": ("A route with parameters", (422,)),
+    "requestBody": ("A route with a body", BODY_ERRORS),
+}
+"""The errors of all operations that have this key in the schema, with a name for such routes."""
+_MODEL_LINK = re.compile(r"\[([A-Z]\w+)\]\(#\w+\)")
 
 
 def render(schema: Json) -> str:
@@ -36,32 +48,58 @@ def render(schema: Json) -> str:
         if status >= "400"
     }
     blocks = ["## Errors", _render_table(["Status", "Meaning"], [list(error) for error in sorted(errors.items())])]
+    for routes, statuses in _COMMON_ERRORS.values():
+        blocks.append(f"- {routes} can fail with {', '.join(map(str, statuses))}.")
     for tag, group in itertools.groupby(operations, key=lambda entry: entry[2]["tags"][0]):
         blocks.append(f"## {tag}")
         for method, path, operation in group:
-            blocks += [f"### `{method} {path}`", *_render_operation(path, operation)]
-    blocks.append("## Models")
-    for name, model in sorted(schema["components"]["schemas"].items()):
-        blocks += [f"### {name}", *_render_model(model)]
-    return "\n\n".join(filter(None, blocks))
+            facts = "\n".join(f"- {fact}" for fact in _list_facts(operation))
+            if tag == _PAGE_TAG:
+                facts = _MODEL_LINK.sub(r"`\1`", facts)
+            blocks += [f"### `{method} {path}`", operation["description"], facts]
+    routes = "\n\n".join(blocks)
+    return "\n\n".join([routes, "## Models", *_render_linked_models(routes, schema["components"]["schemas"])])
 
 
-def _render_operation(path: str, operation: Json) -> Iterator[str]:
-    yield operation["description"]
-    parameters = operation.get("parameters", [])
-    parameters = sorted(parameters, key=lambda parameter: (parameter["in"], path.find(f"{{{parameter['name']}}}")))
-    rows = [
-        [f"`{parameter['name']}`", parameter["in"], _render_type(parameter["schema"]), parameter.get("description", "")]
-        for parameter in parameters
-    ]
-    yield _render_table(["Parameter", "In", "Type", "Meaning"], rows)
-    facts = {"Access": "with a [token](#authentication)" if "security" in operation else "public"}
+def _list_facts(operation: Json) -> Iterator[str]:
+    """Yield what a route takes and returns, without what the top of the page says about all routes."""
+    if "security" in operation:
+        yield "Needs a [token](#authentication)."
+    for parameter in operation.get("parameters", []):
+        name = parameter["name"]
+        if name != "job":
+            shown = f"?{name}" if parameter["in"] == "query" else name
+            yield f"`{shown}`: {_render_type(parameter['schema'])}. {parameter['description']}"
     if "requestBody" in operation:
-        facts["Body"] = _render_content(operation["requestBody"])
-    responses = dict(sorted(operation["responses"].items()))
-    facts |= {status: _render_response(response) for status, response in responses.items() if status < "400"}
-    facts["[Errors](#errors)"] = ", ".join(status for status in responses if status >= "400")
-    yield "\n".join(f"- **{title}:** {text}" for title, text in facts.items())
+        yield f"**Body:** {_render_content(operation['requestBody'])}"
+
+    common_errors: set[int] = set()
+    for key, (_, statuses) in _COMMON_ERRORS.items():
+        if key in operation:
+            common_errors.update(statuses)
+    further_errors = []
+    for status, response in sorted(operation["responses"].items()):
+        if status == "204":
+            continue
+        if status < "400":
+            yield f"**{status}:** {_render_response(response)}"
+        elif int(status) not in common_errors:
+            further_errors.append(status)
+    if further_errors:
+        yield f"**Further errors:** {', '.join(further_errors)}"
+
+
+def _render_linked_models(text: str, models: Json) -> list[str]:
+    """Return a section for each model that a text links to, directly or through other models."""
+    sections: dict[str, str] = {}
+    pending = _MODEL_LINK.findall(text)
+    while pending:
+        name = pending.pop()
+        if name not in sections:
+            blocks = [f"### {name}", *_render_model(models[name])]
+            sections[name] = "\n\n".join(filter(None, blocks))
+            pending += _MODEL_LINK.findall(sections[name])
+    return [sections[name] for name in sorted(sections)]
 
 
 def _render_response(response: Json) -> str:
@@ -82,11 +120,11 @@ def _render_model(model: Json) -> Iterator[str]:
     description, _, attributes = model.get("description", "").partition("\n\nAttributes:\n")
     meanings = dict(re.findall(r"^(\w+): (.*(?:\n +.*)*)", textwrap.dedent(attributes), re.MULTILINE))
     yield description
-    rows = [
-        [f"`{name}`", _render_type(field), meanings.get(name, "")]
-        for name, field in model.get("properties", {}).items()
-    ]
-    yield _render_table(["Field", "Type", "Meaning"], rows) or _render_type(model)
+    fields = []
+    for name, field in model.get("properties", {}).items():
+        meaning = " ".join(meanings.get(name, "").split())
+        fields.append(f"- `{name}`: {_render_type(field)}. {meaning}".rstrip())
+    yield "\n".join(fields) or _render_type(model)
 
 
 def _render_type(schema: Json) -> str:
@@ -118,11 +156,14 @@ def _name_type(schema: Json) -> str:
 def _render_number(number: float) -> str:
     if number >= 2**16 and number == int(number) and int(number).bit_count() == 1:
         return f"2<sup>{int(number).bit_length() - 1}</sup>"
-    return f"{int(number) if number == int(number) else number:,}"
+    if number != int(number):
+        return f"{number:,}"
+    digits = str(int(number))
+    if number >= 10**9 and digits.rstrip("0") == "1":
+        return f"10<sup>{len(digits) - 1}</sup>"
+    return f"{int(number):,}"
 
 
 def _render_table(titles: list[str], rows: list[list[str]]) -> str:
-    if not rows:
-        return ""
     lines = [f"| {' | '.join(' '.join(cell.split()) for cell in row)} |" for row in (titles, *rows)]
     return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])

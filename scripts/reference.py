@@ -27,8 +27,14 @@ def render_options() -> str:
     """Return a table for each group of options."""
     lines = []
     for group, options in itertools.groupby(get_options(Options).values(), key=lambda option: option.group):
-        lines += ["", f"## {group}", "", "| Option | Flag | Values | Meaning |", "|---|---|---|---|"]
-        lines += [f"| `{item.name}` | `{item.flag}` | {item.allowed} | {item.help} |" for item in options]
+        lines += ["", f"## {group}", "", "| Flag | Values | Meaning |", "|---|---|---|"]
+        for option in options:
+            names = f"`{option.flag}`"
+            if option.metavar and "|" not in option.metavar:  # A bar would end the table's cell.
+                names = f"`{option.flag} {option.metavar}`"
+            if option.flag != "--" + option.name.replace("_", "-"):
+                names += f" (`{option.name}`)"
+            lines.append(f"| {names} | {option.allowed} | {option.help} |")
     return "\n".join(lines).strip()
 
 
