@@ -3,8 +3,8 @@
 Anybody can ask for a view, and building one reads the chain and the database. The time budget keeps visitors from
 slowing down the jobs. `page/routes.py` has one cache for each kind of view.
 
-The limit is on time, and not on requests: anybody can invent addresses and job numbers, each of which costs reads of the
-chain, and a limit for each IP address would not bound their sum.
+The limit is on time, and not on requests: anybody can invent addresses and job numbers, each of which costs reads of
+the chain, and a limit for each IP address would not bound their sum.
 """
 
 from __future__ import annotations
