@@ -42,10 +42,11 @@ log = logging.getLogger(__name__)
 
 
 def has_forced_pass(model: ModelSection, *, portable: bool) -> bool:
-    """Return whether a teacher-forced pass has the bits of sampling.
+    """Return whether a teacher-forced pass is bit-identical to sampling token by token.
 
     The portable class rounds each token on its own, however many a pass reads. Recurrent layers are the exception:
-    they use another algorithm for several tokens than for one.
+    they read several tokens with matrix products, which this class rounds, and a single token without any. So their
+    sampled probabilities also differ slightly from those of training.
     """
     return portable and not get_family(model).is_recurrent
 
@@ -82,9 +83,11 @@ def sample_tokens(
     histories = {row: join_parts(episode) for row, episode in live.items()}
 
     def run_wave(rows: list[int]) -> tuple[Tensor, Tensor]:
+        # `pad_rows` pads on the right, so each row is reversed before and after it.
         left_padded = pad_rows([[*prompts[row], *histories[row]][::-1] for row in rows]).flip(1)
         starts = torch.tensor([len(histories[row]) for row in rows])
-        budgets = (sampling.max_tokens - starts).clamp(1, limits[rows[0]] if limits else None)
+        wave_limit = limits[rows[0]] if limits else None  # All rows of a wave have the same limit.
+        budgets = (sampling.max_tokens - starts).clamp(1, wave_limit)
         columns = starts.unsqueeze(1) + torch.arange(sampling.max_tokens)
 
         def take_rest(values: Tensor) -> Tensor:
@@ -95,6 +98,7 @@ def sample_tokens(
         turn_numbers = None if numbers is None else take_rest(numbers)
         make_decoder = partial(Decoder, model, config, left_padded, turn_numbers, budgets=budgets)
         if claimed is not None and has_forced_pass(model.section, portable=model.portable):
+            # The claimed turn ends before the first token that was not sampled, or with the budget.
             is_in_turn = take_rest(claimed.is_sampled).cummin(dim=1).values
             is_in_turn &= torch.arange(sampling.max_tokens) < budgets.unsqueeze(1)
             claimed_tokens = take_rest(claimed.tokens).where(is_in_turn, PADDING)
@@ -111,7 +115,9 @@ def sample_tokens(
     codes = store_codes(model.transformer) if model.portable and sampling.stores_codes else nullcontext()
     # Within one block, each weight is cast or rounded only once. That happens in the prefill, outside any graph.
     with autocast(model.device, config.precision), adapters, codes:
-        waves = [run_wave(list(rows)) for _, rows in groupby(histories, key=lambda row: row // sampling.wave_size)]
+        waves = []
+        for _, wave_rows in groupby(histories, key=lambda row: row // sampling.wave_size):
+            waves.append(run_wave(list(wave_rows)))
     tokens, probabilities = zip(*waves, strict=True)
     return torch.cat(tokens), torch.cat(probabilities)
 

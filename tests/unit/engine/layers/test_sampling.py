@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,11 @@ import pytest
 import torch
 
 from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.compute.portable import _RULES, portable_arithmetic
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.layers.decoder import RANDOM_BITS, draw_tokens
 from sentinel_market.engine.models.architecture import cache_sizes, with_architecture
+from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.values.completions import PADDING
@@ -39,8 +42,20 @@ def load_model(section: ModelSection, **options: Any) -> StageModel:
 @torch.no_grad()
 def predict(model: StageModel, prompt: list[int], completion: list[int]) -> torch.Tensor:
     """Return the distribution of each token of a completion, computed without a cache and without padding."""
-    activation = model(torch.tensor([prompt + completion[:-1]]))[0, len(prompt) - 1 :]
-    return (model.compute_logits(activation) / SAMPLING.temperature).softmax(dim=1)
+    with portable_arithmetic() if model.portable else nullcontext():
+        activation = model(torch.tensor([prompt + completion[:-1]]))[0, len(prompt) - 1 :]
+        return (model.compute_logits(activation) / SAMPLING.temperature).softmax(dim=1)
+
+
+def measure_mismatch(model: StageModel) -> torch.Tensor:
+    """Return the relative difference between each sampled token's probability and that of a forward pass."""
+    tokens, probabilities = model.sample(PROMPTS, CONFIG, 0)
+    errors = []
+    for row, ids in enumerate(tokens):
+        completion = ids[ids != PADDING].tolist()
+        expected = predict(model, PROMPTS[row // 4], completion)[range(len(completion)), completion]
+        errors.append((probabilities[row, : len(completion)] / expected - 1).abs())
+    return torch.cat(errors)
 
 
 @pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gpt-2", "gemma-3", "qwen4"))
@@ -51,21 +66,30 @@ def test_each_family_samples_with_the_probabilities_of_training(
         # With two heads, a quarter of the scores of sparse attention are 0, and a cache breaks such ties differently.
         monkeypatch.setitem(ALL_CONFIGS[family], "indexer_n_heads", 16)
     section = load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16))
-    # With a cache the portable class rounds differently. A few tokens amplify that, as when a router is nearly tied.
-    for portable, tolerance, share in ((False, 1e-3, 1.0), (True, 2e-2, 0.9)):
-        model = load_model(section, portable=portable)
-        tokens, probabilities = model.sample(PROMPTS, CONFIG, 0)
-        errors = []
-        for row, ids in enumerate(tokens):
-            completion = ids[ids != PADDING].tolist()
-            expected = predict(model, PROMPTS[row // 4], completion)[range(len(completion)), completion]
-            errors.append((probabilities[row, : len(completion)] / expected - 1).abs())
-        assert torch.cat(errors).quantile(share) <= tolerance
-        assert torch.cat(errors).max() <= 0.5
+    assert measure_mismatch(load_model(section)).max() <= 1e-3
+    errors = measure_mismatch(load_model(section, portable=True))
+    if get_family(section).is_recurrent:  # The next test shows the cause.
+        assert errors.quantile(0.9) <= 2e-2
+        assert errors.max() <= 0.5  # A few tokens amplify the rounding, as when a router is nearly tied.
+    else:
+        assert errors.max() == 0
 
     cache = StageModel(section).transformer(torch.ones((1, section.seq_len), dtype=torch.int64), use_cache=True)
     keys = [getattr(layer, "keys", None) for layer in cache.past_key_values.layers]
     assert 0 < 2 * sum(tensor.numel() for tensor in keys if tensor is not None) <= cache_sizes(section).cache
+
+
+def test_the_rounded_products_of_chunks_cause_the_mismatch_of_recurrent_layers(
+    folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = load_model(load_test_model(folders["qwen3.5"]), portable=True)
+    rounded = measure_mismatch(model)
+    assert 0 < rounded.mean() <= 0.01
+    assert rounded.max() <= 0.1
+
+    monkeypatch.setitem(_RULES, "bmm", torch.bmm)
+    monkeypatch.setattr("sentinel_market.engine.compute.products.multiply_tokens", torch.bmm)
+    assert measure_mismatch(model).mean() <= rounded.mean() / 4
 
 
 def test_a_completion_ends_at_its_first_stop_token_or_at_the_limit(lora: ModelSection) -> None:
