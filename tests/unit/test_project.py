@@ -241,3 +241,9 @@ def test_two_goals_never_run_at_once(tmp_path: Path) -> None:
     """Each would begin its own set-up."""
     (tmp_path / "Makefile").write_text(MAKEFILE + "\none two:\n\t@mkdir busy && sleep 0.5 && rmdir busy\n")
     assert subprocess.run(["make", "--jobs=2", "one", "two"], cwd=tmp_path, check=False).returncode == 0
+
+
+def test_no_folder_of_the_engine_has_over_15_files() -> None:
+    for folder in {path.parent for path in (ROOT / "sentinel_market" / "engine").rglob("*.py")}:
+        files = [path for path in folder.iterdir() if path.is_file()]
+        assert len(files) <= 15, f"split {folder.relative_to(ROOT)}"
