@@ -354,6 +354,7 @@ class ScriptedJob:
         corpus: Corpus | None = None,
         compute_class: ComputeClass | None = None,
         start_states: Sequence[Checkpoint] = (),
+        clears_momentum: bool = False,
         portable_steps: int = 0,
         portable_slots: Collection[int] = (),
         make_responder: Callable[..., EnvironmentResponder] = EnvironmentResponder,
@@ -373,7 +374,9 @@ class ScriptedJob:
             portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
             if portable_steps
             else None,
-            start=StartSection(checkpoint=digest_blob(start_blobs[-1]) if start_blobs else ""),
+            start=StartSection(
+                checkpoint=digest_blob(start_blobs[-1]) if start_blobs else "", clears_momentum=clears_momentum
+            ),
         ).checked()
         self.clock = ManualClock()
         self.storage = Storage(spec, self.clock)

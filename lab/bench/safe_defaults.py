@@ -69,7 +69,7 @@ def main() -> None:
         validation=prompts[:100],
         out=arguments.out,
         objective="grpo",
-        objective_args={} if arguments.beta is None else {"beta": arguments.beta},
+        beta=arguments.beta,
         rewards=[coverage],
         metrics=[coverage, repeats_words],
         steps=arguments.steps,

@@ -31,29 +31,30 @@ class OptionFlag(click.Option):
         schema = option.schema
         kind = schema.get("type", "")
         metavar = f"{option.metavar},..." if option.comma_separated else option.metavar
+        value_type = click.Choice(schema["enum"]) if "enum" in schema else _TYPES.get(kind)
         super().__init__(
             [option.flag, option.name],
-            type=click.Choice(schema["enum"]) if "enum" in schema else _TYPES.get(kind),
+            type=value_type,
             is_flag=kind == "boolean" or None,
-            multiple=kind in ("array", "object") or option.comma_separated,
+            multiple=kind == "array" or option.comma_separated,
             default=None,
             metavar=metavar or None,
             help=option.help,
-            callback=lambda _context, _flag, value: self._parse(value) if self.multiple else value,
+            callback=self._parse,
         )
 
-    def _parse(self, texts: tuple[str, ...]) -> Any:
+    def _parse(self, _context: click.Context, _flag: click.Parameter, value: Any) -> Any:
         """Join the values of a flag that may be repeated. The single item `none` gives an empty list."""
-        kind = self.option.schema["type"]
-        if not texts:
+        if not self.multiple:
+            return value
+        if not value:
             return None
-        if kind == "string":
-            return ",".join(texts)
-        if kind == "object":
-            return dict(map(_parse_assignment, texts))
+        joined = ",".join(value)
+        if self.option.schema["type"] == "string":
+            return joined
         if self.option.comma_separated:
-            texts = tuple(item.strip() for text in texts for item in text.split(","))
-        return () if texts == ("none",) else texts
+            value = tuple(item.strip() for item in joined.split(","))
+        return () if value == ("none",) else value
 
 
 class TrainCommand(click.Command):
@@ -64,8 +65,11 @@ class TrainCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse a command line. The market's flags are slow to import, so they are loaded only if a flag is unknown."""
-        known = {name for flag in (*self.params, *self._trainer_flags) for name in flag.opts}
-        ctx.meta["is_trainer_only"] = all(word.partition("=")[0] in known for word in args if word.startswith("-"))
+        known_flags = set()
+        for flag in (*self.params, *self._trainer_flags):
+            known_flags.update(flag.opts)
+        typed_flags = {word.partition("=")[0] for word in args if word.startswith("-")}
+        ctx.meta["is_trainer_only"] = typed_flags <= known_flags
         ctx.meta["has_short_help"] = "--help-all" not in args
         return super().parse_args(ctx, args)
 
@@ -105,7 +109,8 @@ class TrainCommand(click.Command):
         from sentinel_market.submitter.options import Options
 
         shared = get_options(TrainOptions)
-        return self._make_flags(option for name, option in get_options(Options).items() if name not in shared)
+        market_options = [option for name, option in get_options(Options).items() if name not in shared]
+        return self._make_flags(market_options)
 
     def _make_flags(self, options: Iterable[Option]) -> list[OptionFlag]:
         flags = []
@@ -128,19 +133,19 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
     for name, value in flags.items():
         if value is not None and name not in get_options(options_class):
             raise ConfigError(f"{name} is not an option of this run, which is local; remove it, or use --network LINE")
-    given = validate_values(options_class, {name: value for name, value in flags.items() if value is not None})
+    typed = {name: value for name, value in flags.items() if value is not None}
+    given = validate_values(options_class, typed)
     from_file = read_config(config, options_class) if config else {}
     if given.keys() & LENGTH_OPTIONS:  # A flag replaces the file's length, whatever its unit.
         for name in LENGTH_OPTIONS:
             from_file.pop(name, None)
-    if "objective_args" in given:
-        given["objective_args"] = from_file.get("objective_args", {}) | given["objective_args"]
     return from_file | given
 
 
 def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
     """Return the command-line arguments for the options in `names`, skipping those with default values."""
-    declared, given = get_options(type(options)), options.non_defaults()
+    declared = get_options(type(options))
+    given = options.non_defaults()
     words = []
     for name in names:
         value = given.get(name, [])
@@ -157,11 +162,3 @@ def _describe_for_continuation(option: Option) -> Option:
     if option.inherit != "resolved" and option.name not in LENGTH_OPTIONS:
         return option
     return replace(option, default=None, description=option.description.partition(" Default: ")[0])
-
-
-def _parse_assignment(text: str) -> tuple[str, float]:
-    name, _, number = text.partition("=")
-    try:
-        return name, float(number)
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a name and a number; write it like beta=0.2") from None

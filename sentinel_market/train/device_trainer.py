@@ -101,7 +101,8 @@ class DeviceTrainer:
     """
 
     def __init__(self, setup: TrainerSetup, corpus: Corpus, blobs: Sequence[Blob], *, rank: int = 0) -> None:
-        spec, device = setup.replica_spec, setup.devices[rank]
+        spec = setup.replica_spec
+        device = setup.devices[rank]
         self._spec = spec
         self.config = training_config(spec)
         self.corpus = corpus
@@ -124,14 +125,18 @@ class DeviceTrainer:
 
     def read_batches(self) -> list[Batch]:
         """Return the next batch of each replica. The last round may have too few steps left for all replicas."""
-        config, steps = self.config, self.state.replica_steps
+        config = self.config
+        steps = self.state.replica_steps
         replicas = range(min(config.replicas, config.steps - steps))
         return [train_batch(self._spec, self.corpus, replica, steps // config.replicas) for replica in replicas]
 
     def compute(
         self, batch: Batch, make_responder: MakeResponder, after_local_step: StepCallback = lambda _: None
     ) -> ReplicaUpdate:
-        """Compute a replica's update. A lack of memory costs the kept layers, the GPU's optimizer, and the compiler.
+        """Compute a replica's update.
+
+        If memory runs out, it tries again: first recomputing all layers, then with the optimizer on the host, and last
+        without the compiler.
 
         Raises:
             NonFiniteError: Training has diverged.
@@ -152,9 +157,11 @@ class DeviceTrainer:
             gradients = [update.gradient for update in updates if update.gradient is not None]
             return ReplicaUpdate(gradients, metrics, joined.completions)
 
-        return self.run_with_fallback(
-            lambda: self._layer_runner.run_step(compute_once, caller_can_free_memory=not is_cpu(self._optimizer_device))
-        )
+        def run_step() -> ReplicaUpdate:
+            has_optimizer_on_gpu = not is_cpu(self._optimizer_device)
+            return self._layer_runner.run_step(compute_once, caller_can_free_memory=has_optimizer_on_gpu)
+
+        return self.run_with_fallback(run_step)
 
     def apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
         """Merge the updates of all replicas, and take the optimizer step. Return `Merge.left_out`.
@@ -189,8 +196,10 @@ class DeviceTrainer:
 
     def _read_state(self, blobs: Sequence[Blob], steps: int) -> TrainedState:
         if not blobs:
-            initial = partial(Checkpoint.initial, seed=self._spec.seed, local_steps=self.config.local_steps)
-            return TrainedState(list(map(initial, self.stages)))
+            initial = []
+            for stage in self.stages:
+                initial.append(Checkpoint.initial(stage, self._spec.seed, local_steps=self.config.local_steps))
+            return TrainedState(initial)
         checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self.stages]
         merged = CheckpointManifest.from_bytes(bytes(blobs[-1])).updates
         return TrainedState(checkpoints, steps, lambda: merged)
@@ -207,16 +216,20 @@ class DeviceTrainer:
             self.corpus = replace(self.corpus, reference_adapter=self.corpus.reference_adapter.to(device))
 
     def _apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
-        config, start = self.config, self.state.replica_steps
+        config = self.config
+        start = self.state.replica_steps
         steps = range(start, min(start + config.replicas * config.local_steps, config.steps))
-        checkpoints, merged = [], []
+        checkpoints = []
+        merged = []
         left_out: Sequence[int] = ()
         for model, checkpoint in zip(self.stages, self.state.checkpoints, strict=True):
             updates = [replica[model.stage].to(self._optimizer_device) for replica in gradients]
             if self._spec.num_merges == 0:  # One replica without local steps applies its gradient as it is.
                 checkpoints.append(apply_gradient(model, checkpoint, updates[0], config=config, position=start))
                 continue
-            contributions = [Contribution.for_batch(*pair, config) for pair in zip(batches, updates, strict=True)]
+            contributions = []
+            for batch, update in zip(batches, updates, strict=True):
+                contributions.append(Contribution.for_batch(batch, update, config))
             rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
             merge = merge_round(model, checkpoint, contributions, config=config, steps=steps, common_rows=rows)
             checkpoints.append(merge.state)

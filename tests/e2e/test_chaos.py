@@ -79,7 +79,6 @@ class DisturbedJob:
             self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
             options.append("--num-audits=20")  # Half of the updates are drawn.
         else:
-            self._tune += ["--optimizer", "adamw"]  # A local run would take Muon, which needs a swarm on a network.
             options += ["--round-steps=4", "--auction-seconds=0"]
         for flag, names in (("--verifier", self.shape.verifiers), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]

@@ -27,7 +27,6 @@ adam_beta2 = "beta2"
 adam_epsilon = "eps"
 alpha = "lora_alpha"
 args = "a keyword for each setting, such as epochs=3"
-beta = "objective_args, with a value such as beta=0.1"
 betas = "beta1 and beta2"
 bf16 = "precision"
 block_size = "seq_len"
@@ -81,6 +80,8 @@ num_generations = "group_size"
 num_stages = "stages"
 num_steps = "steps"
 num_train_epochs = "epochs"
+objective_arg = "beta"
+objective_args = "beta"
 optim = "optimizer"
 optimizers = "optimizer and schedule, which take names"
 out_dir = "out"
@@ -95,7 +96,7 @@ qlora = "quantization"
 quantization_config = "quantization"
 r = "lora_rank"
 rank = "lora_rank"
-resume_from_checkpoint = "sentinel_market.resume or `sentinel job continue`"
+resume_from_checkpoint = "the same out again, sentinel_market.resume or `sentinel job continue`"
 reward_funcs = "rewards"
 reward_weights = "rewards, with pairs of a function and its weight"
 run_name = "name"
@@ -143,7 +144,6 @@ _NOUNS: Final = {
     "string": "a string",
     "boolean": "true or false",
     "array": "a list of strings",
-    "object": "a table of numbers",
 }
 
 
@@ -169,8 +169,6 @@ def option(
     on_command_line = {"flag": flag, "metavar": metavar, "comma_separated": comma_separated}
     declaration = {"default": default, "description": description, "group": group, "inherit": inherit}
     metadata = {"option": declaration | on_command_line}
-    if isinstance(default, dict):
-        return dataclasses.field(default_factory=default.copy, hash=False, metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
 
 
@@ -197,7 +195,7 @@ class Option:
     @property
     def help(self) -> str:
         """The description, with the default if that is a constant."""
-        has_default = self.default not in (None, "", (), {}) and self.default is not False
+        has_default = self.default not in (None, "", ()) and self.default is not False
         has_default &= "Default: " not in self.description
         return f"{self.description} Default: {self.default}." if has_default else self.description
 
@@ -246,16 +244,12 @@ def _collect_options(options_class: type) -> Mapping[str, Option]:
 def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of some options in their normal form. Raises ConfigError for a wrong name or value."""
     options = get_options(options_class)
-    values = dict(values)
-    if "beta" in values:  # TRL has it as an option of its own.
-        objective_args = options["objective_args"].validate(values.get("objective_args", {}))
-        values["objective_args"] = objective_args | {"beta": values.pop("beta")}
     require_names(values, options)
     return {name: options[name].validate(value) for name, value in values.items()}
 
 
 def require_names(names: Iterable[str], known: Collection[str]) -> None:
-    """Raise ConfigError for an unknown option. The message has our name for TRL's, or corrects a typo."""
+    """Raise ConfigError for an unknown option. The message suggests an entry of `SYNONYMS`, or a similar name."""
     for name in names:
         if name in known:
             continue

@@ -1,4 +1,4 @@
-"""The registry of training objectives, with their hyperparameters and requirements.
+"""The registry of training objectives, with their requirements.
 
 To add an objective, add an entry to `OBJECTIVES`, and a module to `engine/steps/objectives/`. The options, the data
 pipeline and the cost model all follow from the entry. The two parts are in separate modules because the
@@ -8,13 +8,13 @@ command line reads this table without importing torch.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hyperparameter:
-    """A number that a user may set for an objective, with its bounds."""
+class BetaRange:
+    """The default and the bounds of an objective's `beta`."""
 
     default: float
     minimum: float
@@ -27,9 +27,9 @@ class Objective:
 
     Attributes:
         title: The short display name.
-        label: The name in a run's summary and model card. It may show hyperparameters, as in `{beta:g}`.
+        label: The name in a run's summary and model card. It may contain `{beta:g}`.
         purpose: A phrase that follows its name in `--help`.
-        hyperparameters: Users set them with `--objective-arg`. The loss reads them from `config.objective_args`.
+        beta: The values of `--beta`, or None if the loss has no beta.
         uses_pairs: Each sequence is a preference pair and has one loss. Otherwise each target token has one loss.
         uses_reference_model: The loss needs the frozen initial model, which costs one more forward pass. A run
             with a `beta` of 0 does without it; see `spec.Hyperparameters.uses_reference_model`.
@@ -40,7 +40,7 @@ class Objective:
     title: str
     label: str
     purpose: str
-    hyperparameters: Mapping[str, Hyperparameter] = field(default_factory=dict)
+    beta: BetaRange | None = None
     uses_pairs: bool = False
     uses_reference_model: bool = False
     uses_sampling: bool = False
@@ -63,7 +63,7 @@ OBJECTIVES: Final[Mapping[str, Objective]] = {
         title="DPO",
         label="DPO with beta {beta:g}",
         purpose="trains on preference pairs",
-        hyperparameters={"beta": Hyperparameter(default=0.1, minimum=0.001, maximum=10)},
+        beta=BetaRange(default=0.1, minimum=0.001, maximum=10),
         uses_pairs=True,
         uses_reference_model=True,
         learning_rate_divisor=10,  # The documentation of TRL advises about 1e-5 for DPO with adapters.
@@ -72,7 +72,7 @@ OBJECTIVES: Final[Mapping[str, Objective]] = {
         title="GRPO",
         label="GRPO with beta {beta:g}",
         purpose="is reinforcement learning from graded completions",
-        hyperparameters={"beta": Hyperparameter(default=0, minimum=0, maximum=10)},
+        beta=BetaRange(default=0, minimum=0, maximum=10),
         uses_reference_model=True,
         uses_sampling=True,
         learning_rate_divisor=10,  # At SFT's rate the model degenerates. `lab.bench.safe_defaults` measures this.
@@ -86,21 +86,23 @@ else:
     ObjectiveName = Literal[*OBJECTIVES]
 
 
-def with_default_args(objective: str, args: Mapping[str, float]) -> dict[str, float]:
-    """Return the given hyperparameters and the defaults of the others, sorted by name."""
-    hyperparameters = OBJECTIVES[objective].hyperparameters if objective in OBJECTIVES else {}
-    defaults = {name: hyperparameter.default for name, hyperparameter in hyperparameters.items()}
-    return {name: float(value) for name, value in sorted({**defaults, **args}.items())}
+def resolve_beta(objective: str, beta: float | None) -> float | None:
+    """Return the given beta, or else the objective's default. That is None if the objective has no beta."""
+    if beta is not None:
+        return float(beta)
+    if objective not in OBJECTIVES:  # `TrainSpec.checked` reports the unknown name.
+        return None
+    allowed = OBJECTIVES[objective].beta
+    return None if allowed is None else float(allowed.default)
 
 
-def check_args(objective: str, args: Mapping[str, float]) -> list[str]:
-    """Return a sentence for each hyperparameter that the objective does not have, or that is out of bounds."""
-    known = OBJECTIVES[objective].hyperparameters
-    problems = []
-    for name, value in args.items():
-        if name not in known:
-            way_out = f"it has {', '.join(known)}" if known else "leave it out, or choose another --objective"
-            problems.append(f"the objective {objective} has no hyperparameter {name!a:.40}; {way_out}")
-        elif not known[name].minimum <= value <= known[name].maximum:
-            problems.append(f"{name} is {value:g}; it must be from {known[name].minimum:g} to {known[name].maximum:g}")
-    return problems
+def check_beta(objective: str, beta: float | None) -> list[str]:
+    """Return a list with one sentence if the objective cannot take this beta, and otherwise an empty list."""
+    if beta is None:
+        return []
+    allowed = OBJECTIVES[objective].beta
+    if allowed is None:
+        return [f"beta is {beta:g}, but the objective {objective} has none; remove it, or choose another --objective"]
+    if not allowed.minimum <= beta <= allowed.maximum:
+        return [f"beta is {beta:g}; it must be from {allowed.minimum:g} to {allowed.maximum:g}"]
+    return []

@@ -208,12 +208,12 @@ class ModelSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DataSection:
-    """The file with the tokenized data (a `data.corpus.Corpus`).
+    """The file with the tokenized data (a `corpus.sequences.Corpus`).
 
     Attributes:
         digest: The BLAKE3 digest of the file.
         size: The size of the file in bytes.
-        mean_length: The mean tokens of the sequences that the steps read, as `planning.lengths` measures them. With 0,
+        mean_length: The mean length of the sequences that the steps read, as `estimates.lengths` measures it. With 0,
             every sequence counts as full.
         validation_length: The same for the evaluations.
         shards: The number of shards with further training rows. The file begins with their digests.
@@ -229,7 +229,7 @@ class DataSection:
 
 
 def loss_check_rows(seq_len: int) -> int:
-    """Return the number of sequences on which the merge of local steps measures the loss: 16,384 tokens, in 8 to 64."""
+    """Return the sequences in the loss check after local steps: as many as hold 16,384 tokens, but from 8 to 64."""
     return min(max(16_384 // seq_len, 8), 64)
 
 
@@ -287,7 +287,9 @@ class SamplingSection:
 
         This bounds the time of a step. Generation outside a run has no `rewards`, and needs no such bound.
         """
-        return self.max_tokens * (min(2, self.max_turns) if self.rewards else self.max_turns)
+        if not self.rewards:
+            return self.max_tokens * self.max_turns
+        return self.max_tokens * min(2, self.max_turns)
 
     @property
     def has_code(self) -> bool:
@@ -449,7 +451,10 @@ class TrainingSection(Hyperparameters):
         """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
         if OBJECTIVES[self.objective].uses_pairs:
             return 4 * 3  # A pair has a loss and two rewards.
-        return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
+        if self.sampling is None:
+            return 4 * seq_len
+        # Each token has an id and a probability, and each reward has a score. All have 4 bytes.
+        return 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
 
     def describe_objective(self) -> str:
         """Return the objective with its hyperparameters, such as "DPO with beta 0.1"."""
@@ -632,7 +637,9 @@ class TrainSpec:
 
     def as_replicas(self) -> TrainSpec:
         """Return the spec that the engine trains. Each of D devices is a replica, so a step becomes D steps."""
-        devices, training, start = self.parallelism.devices, self.training, self.start
+        devices = self.parallelism.devices
+        training = self.training
+        start = self.start
         training = replace(
             training,
             steps=devices * training.steps,
@@ -709,7 +716,9 @@ class TrainSpec:
         return [f"local_steps is {local_steps}; that needs {need}" for need, is_met in needs.items() if not is_met]
 
     def _sampling_contradictions(self) -> list[str]:
-        model, training, sampling = self.model, self.training, self.training.sampling
+        model = self.model
+        training = self.training
+        sampling = training.sampling
         objective = f"the objective {training.objective}"
         if not OBJECTIVES[training.objective].uses_sampling:
             return [] if sampling is None else [f"{objective} samples no completions; use --objective grpo"]

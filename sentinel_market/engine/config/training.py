@@ -1,4 +1,4 @@
-"""The hyperparameters and the learning rate schedule of a step. `inputs.training_config` derives them from a spec."""
+"""The hyperparameters and the learning rate schedule of a step. `steps.inputs` derives them from a spec."""
 
 from __future__ import annotations
 
@@ -19,12 +19,19 @@ class TrainingConfig(TrainingSection):
         replicas: The number of data-parallel replicas. The schedule advances when each of them has taken a step.
         steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
         earliest_decay: See `StartSection`.
+        clears_momentum: See `StartSection`.
     """
 
     seed: int = 0
     replicas: int = 1
     steps_before: int = 0
     earliest_decay: int = 0
+    clears_momentum: bool = False
+
+    @property
+    def has_outer_momentum(self) -> bool:
+        """Whether rounds of local steps are applied with momentum. A single replica of Muon just keeps its steps."""
+        return self.replicas > 1 or self.optimizer != "muon"
 
     @property
     def decay_start(self) -> int:
@@ -50,7 +57,10 @@ class TrainingConfig(TrainingSection):
         if step < decay_start or self.schedule == "constant":
             return self.learning_rate
         last_peak = max(warmup, decay_start - 1)
-        span = math.ceil((self.steps_before + self.steps) / self.replicas) - 1 - last_peak
+        last_step = math.ceil((self.steps_before + self.steps) / self.replicas) - 1
+        span = last_step - last_peak
+        if self.schedule == "linear":
+            span += 1  # As in `transformers`, the rate reaches its minimum just after the last step.
         progress = min(1.0, (step - last_peak) / span) if span > 0 else 1.0
         share = 0.5 * (1.0 + _cosine(math.pi * progress)) if self.schedule == "cosine" else 1.0 - progress
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)

@@ -33,6 +33,7 @@ def training_config(spec: TrainSpec) -> TrainingConfig:
         replicas=spec.parallelism.replicas,
         steps_before=spec.start.steps,
         earliest_decay=spec.start.earliest_decay,
+        clears_momentum=spec.start.clears_momentum,
     )
 
 
@@ -118,11 +119,15 @@ def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
 def list_remaining_shards(spec: TrainSpec, corpus: Corpus, cursor: int) -> list[str]:
     """Return the shards that the run needs once all replicas have read `cursor` batches, the earliest first."""
     size = spec.training.rows_per_step
-    num_read = (cursor - cursor % _count_adjacent_batches(spec)) * spec.parallelism.replicas
+    # `_list_rows` reorders the batches within each group, so only whole groups count as read.
+    group_cursor = cursor - cursor % _count_adjacent_batches(spec)
+    num_read = group_cursor * spec.parallelism.replicas
     first = _first_batch(spec)
+    start = (first + num_read) * size
+    stop = (first + spec.training.steps) * size
     # Two epochs' worth of positions include a whole epoch, and so every shard. A shard's positions are consecutive,
     # so looking at one position per shard, and at the last position, misses no shard.
-    positions = range((first + num_read) * size, (first + spec.training.steps) * size)[: 2 * corpus.num_rows]
+    positions = range(start, stop)[: 2 * corpus.num_rows]
     samples = [*positions[:: shard_rows(corpus.seq_len)], *positions[-1:]]
     return _find_shards(corpus, _order_rows(spec, corpus, samples))
 
@@ -135,7 +140,8 @@ def validation_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None),
     Args:
         position: The steps of this run before the evaluation.
     """
-    rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
+    num_rows = min(len(corpus.validation), spec.training.eval_sequences)
+    rows = list(range(num_rows)[part])
     config = training_config(spec)
     batch = TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
     if corpus.validation_sources is not None:
@@ -165,19 +171,21 @@ def _first_batch(spec: TrainSpec) -> int:
 def _count_adjacent_batches(spec: TrainSpec) -> int:
     """Return how many of a replica's batches lie side by side in the data.
 
-    With local steps on sharded data, they fill whole shards. Otherwise several replicas would download each shard.
+    With local steps on sharded data, they fill whole shards, so that several replicas need not download each shard.
     """
     return shard_rows(spec.model.seq_len) if spec.data.shards and spec.training.has_local_steps else 1
 
 
 def _list_rows(spec: TrainSpec, corpus: Corpus, batches: Iterable[int]) -> list[int]:
     """Return the rows of the data in these batches of the run."""
-    size, num_replicas = spec.training.rows_per_step, spec.parallelism.replicas
+    size = spec.training.rows_per_step
+    num_replicas = spec.parallelism.replicas
     num_adjacent = _count_adjacent_batches(spec)
     group_size = num_adjacent * num_replicas
     positions: list[int] = []
     for index in batches:
-        # The batches of a group are sorted by replica. An incomplete last group keeps its order, to stay in the run.
+        # The batches of a group are sorted by replica. An incomplete last group keeps its order, because sorting
+        # could move a batch past the end of the run.
         group, offset = divmod(index, group_size)
         if group < spec.training.steps // group_size:
             turn, replica = divmod(offset, num_replicas)

@@ -12,7 +12,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
 from itertools import accumulate
 from typing import Final
 
@@ -43,7 +42,7 @@ class Contribution:
     """One replica's part in the merge of a stage.
 
     Attributes:
-        load: Returns the replica's update. The merge holds all updates at once, so a large one should be a map.
+        load: Returns the replica's update. The merge holds all updates at once, so memory-map a large one.
         weight: Its weight in the mean: the targets of a gradient, or the local steps of a pseudo-gradient.
         norm: The L2 norm of a pseudo-gradient. Gradients are clipped already, so they all count as 0.
         limit: The bound on each element of a pseudo-gradient.
@@ -58,7 +57,7 @@ class Contribution:
 
     @classmethod
     def for_batch(cls, batch: Batch, update: QuantizedGradient | None, config: TrainingConfig) -> Contribution:
-        """Return the contribution of a batch's complete update. Its two functions keep both in memory.
+        """Return the contribution of a batch's complete update. It keeps the update and the rows in memory.
 
         A gradient is weighted by its number of targets, so the mean is the gradient of the combined batch.
         """
@@ -97,7 +96,7 @@ def merge_round(
     """Merge a stage's updates, in the order of their replicas, and take the optimizer step.
 
     With local steps, this evaluates the model twice for the loss check. If the loss has risen, `_find_harmful` leaves
-    out updates. Among R updates, one harmful one takes about 2 log2(R) more evaluations, and any number at most 2 R.
+    out updates. With R updates, that takes about 2 log2(R) more evaluations if one is harmful, and never over 2 R.
 
     Args:
         steps: As in `apply_merged`.
@@ -107,44 +106,72 @@ def merge_round(
         NonFiniteError: The mean or the state overflows.
         DiskError: The disk is full or broken.
     """
-    apply = partial(apply_merged, model, checkpoint, config=config, steps=steps)
     update = merge_updates(contributions, config, model.size, device=checkpoint.weights.device)
-    state = apply(update)
+    state = apply_merged(model, checkpoint, update, config=config, steps=steps)
     if not config.has_local_steps or common_rows is None:
         return Merge(update, state)
 
-    # A cheat cannot fit its lie to the batch, because changing the lie changes the seed.
+    # A worker cannot fit a false update to the drawn rows, because changing the update changes the seed.
     seed = digest_tensors(update.to_tensors())
-    own_rows = [(own.weight, own.read_row) for own in contributions if own.read_row]
+    own_rows = _list_row_readers(contributions)
     measure = make_loss_check(model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config)
     if measure(state.weights) < LOSS_FENCE:
         return Merge(update, state)
-    del state, update
+    del state, update  # The search below needs their memory.
 
-    merge_some = partial(merge_updates, contributions, config, model.size)
-    order = sorted(range(len(contributions)), key=partial(random_integer, f"{seed}/order"))
-    left_out = _find_harmful(order, cache(lambda kept: measure(apply(merge_some(kept=kept)).weights)))
-    update = merge_some(kept=set(order).difference(left_out))
-    return Merge(update, apply(update), left_out)
+    def merge_only(kept: Collection[int]) -> Merge:
+        update = merge_updates(contributions, config, model.size, kept=kept)
+        state = apply_merged(model, checkpoint, update, config=config, steps=steps)
+        return Merge(update, state)
+
+    def measure_rise(kept: Collection[int]) -> float:
+        weights = merge_only(kept).state.weights
+        return measure(weights)
+
+    order = _shuffle_indices(len(contributions), seed)
+    left_out = _find_harmful(order, measure_rise)
+    harmless = set(order) - set(left_out)
+    merge = merge_only(harmless)
+    return Merge(merge.update, merge.state, left_out)
+
+
+def _list_row_readers(contributions: Sequence[Contribution]) -> list[tuple[int, ReadRow]]:
+    """Return the number of steps of each pseudo-gradient, and the reader of its rows."""
+    readers = []
+    for contribution in contributions:
+        if contribution.read_row is not None:
+            readers.append((contribution.weight, contribution.read_row))
+    return readers
+
+
+def _shuffle_indices(count: int, seed: str) -> list[int]:
+    """Return the indices below `count`, in an order that depends only on the seed."""
+    return sorted(range(count), key=lambda index: random_integer(f"{seed}/order", index))
 
 
 def _find_harmful(order: Sequence[int], measure: Callable[[frozenset[int]], float]) -> list[int]:
     """Find the harmful updates by halving, and return `Merge.left_out`.
 
-    As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if the loss's rise
-    stays below the fence with them, or falls. They are tried in subsets, and a subset that fails is split in two.
+    As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if adding them
+    lowers the loss, or leaves its rise below the fence. They are tried in subsets, and a failed subset is split in two.
 
     Args:
-        measure: Returns the rise of the loss if only these updates are merged. It should cache its results.
+        measure: Returns the rise of the loss if only these updates are merged.
     """
-    kept: frozenset[int] = frozenset()  # The momentum moves the weights even without any update.
+    kept: frozenset[int] = frozenset()
+    rises = {kept: measure(kept)}  # The momentum moves the weights even without any update.
     harms = {}
     subsets = _halve(order)
     while subsets:
         subset = subsets.pop()
-        rise, new_rise = measure(kept), measure(kept.union(subset))
+        candidate = kept.union(subset)
+        # If one half of a failed subset is kept, adding the other half gives a merge that was measured already.
+        if candidate not in rises:
+            rises[candidate] = measure(candidate)
+        rise = rises[kept]
+        new_rise = rises[candidate]
         if new_rise < max(LOSS_FENCE, rise):
-            kept = kept.union(subset)
+            kept = candidate
         elif len(subset) == 1:
             harms[subset[0]] = new_rise - rise
         else:
@@ -157,11 +184,16 @@ def _halve(subset: Sequence[int]) -> list[Sequence[int]]:
 
 
 def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
-    """Return each update's share of the weights, reduced if its norm exceeds the weighted upper median of the norms."""
+    """Return the factor of each update in the mean.
+
+    The factor is the update's share of the total `weight`. It also scales an update down to the weighted upper median
+    of all norms, if the update's norm is larger.
+    """
     by_norm = sorted(contributions, key=lambda contribution: contribution.norm)
     cumulative_weights = list(accumulate(contribution.weight for contribution in by_norm))
     total_weight = cumulative_weights[-1]
-    bound = by_norm[bisect_right(cumulative_weights, total_weight // 2)].norm
+    median_index = bisect_right(cumulative_weights, total_weight // 2)
+    bound = by_norm[median_index].norm
     factors = []
     for contribution in contributions:
         scale = bound / contribution.norm if contribution.norm > bound else 1.0
@@ -183,19 +215,23 @@ def merge_updates(
 
     Args:
         kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
-            a lie would otherwise gain weight when others are left out.
+            a false update would otherwise gain weight when others are left out.
         device: The device of the updates, on which they are merged. It changes no bit.
 
     Raises:
         NonFiniteError: The sum overflows.
     """
     factors = compute_factors(contributions)
-    updates = {index: own.load() for index, own in enumerate(contributions) if kept is None or index in kept}
+    updates = {}
+    for index, contribution in enumerate(contributions):
+        if kept is None or index in kept:
+            updates[index] = contribution.load()
 
     def sum_chunk(part: slice) -> Tensor:
         total = as_array(torch.zeros(part.stop - part.start, device=device))
         for index, update in updates.items():
-            values, limit = as_array(update.dequantize(part)), contributions[index].limit
+            values = as_array(update.dequantize(part))
+            limit = contributions[index].limit
             if math.isfinite(limit):
                 values = values.clip(-limit, limit)
             values *= factors[index]
@@ -204,7 +240,8 @@ def merge_updates(
 
     if is_cpu(str(device)):
         return quantize_chunks(sum_chunk, size, config.merged_bits)
-    return quantize_gradient(torch.cat(map_chunks(sum_chunk, size, on_host=False)), config.merged_bits)
+    chunks = map_chunks(sum_chunk, size, on_host=False)
+    return quantize_gradient(torch.cat(chunks), config.merged_bits)
 
 
 def apply_merged(
@@ -221,25 +258,37 @@ def apply_merged(
     Args:
         steps: The steps that the round covers, counted over all replicas.
         in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
-            With local steps it never does, because a large state is a read-only map.
+            With local steps it never does, because a large state is memory-mapped and read-only.
 
     Raises:
         NonFiniteError: The state overflows.
     """
     if not config.has_local_steps:
         return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
+    return _step_outer_optimizer(checkpoint, merged, config=config, steps=steps)
 
-    # This is the step of the outer optimizer.
+
+def _step_outer_optimizer(
+    checkpoint: Checkpoint, merged: QuantizedGradient, *, config: TrainingConfig, steps: range
+) -> Checkpoint:
+    """Return the state after one step of SGD with a learning rate of 1, and usually with Nesterov momentum."""
+    clears_momentum = config.clears_momentum and steps.start == 0
+    # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
+    # A run of one round then gives the plain mean of the replicas.
+    looks_ahead = steps.stop < config.steps
+
     def step_momentum(part: slice) -> Tensor:
-        return torch.from_numpy(
-            checkpoint.first_moment[part].numpy() * OUTER_MOMENTUM + merged.dequantize(part).numpy()
-        )
+        previous = checkpoint.first_moment[part]
+        if not config.has_outer_momentum:
+            return torch.zeros_like(previous)
+        if clears_momentum:
+            previous = torch.zeros_like(previous)
+        values = previous.numpy() * OUTER_MOMENTUM + merged.dequantize(part).numpy()
+        return torch.from_numpy(values)
 
     def step_weights(part: slice) -> Tensor:
         values = checkpoint.weights[part].numpy() - merged.dequantize(part).numpy()
-        # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
-        # A run of one round then gives the plain mean of the replicas.
-        if steps.stop < config.steps:
+        if looks_ahead:
             values -= momentum[part].numpy() * OUTER_MOMENTUM
         return torch.from_numpy(values)
 

@@ -26,6 +26,7 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
 from sentinel_market.submitter.quoting.pricing import plan_terms, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.planning.hyperparameters import MIN_SWARM_ROUNDS
 from sentinel_market.utils.errors import SpecError
 
 _ROUND_SECONDS: Final = (10, 20, 30, 45, 60, 90, 120, 180, 300, 450, 600, 900, 1200, 1500, MAX_ROUND_SECONDS)
@@ -42,8 +43,6 @@ _MAX_BITS_SLOWDOWN: Final = 1.02
 """Updates have 8 bits if that makes a round at most this many times as long as with 4."""
 _MAX_PRICE_FACTOR: Final = 3
 """The quote does not count on a worker that asks more than this many times the median price of a step."""
-_MIN_ROUNDS: Final = 20
-"""The fewest rounds that local steps must leave, because the replicas synchronize only once per round."""
 _MIN_SPEEDUP: Final = 2
 """The speedup over synchronous steps that local steps must reach, because they learn less per token."""
 _COMPUTE_PER_WAIT: Final = 4
@@ -64,9 +63,8 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
         needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, steps=1)
     else:
         needed = workload.update_seconds(training.batch_size, training.bits, training.local_steps / _MAX_PACE)
-    seconds = options.round_seconds or min(
-        max(_ROUND_SECONDS[0], math.ceil(needed)), max_round_seconds(training.local_steps)
-    )
+    wanted_seconds = max(_ROUND_SECONDS[0], math.ceil(needed))
+    seconds = options.round_seconds or min(wanted_seconds, max_round_seconds(training.local_steps))
     steps = workload.count_update_steps(training, seconds)
     rounds = plan_rounds(workload, spec, options, round_steps=steps, round_seconds=seconds)
     return make_job(workload, spec, options, rounds=rounds, num_audits=0)
@@ -128,7 +126,8 @@ def _choose_audits(request: JobRequest, workload: JobWorkload, job: JobSpec, *, 
 
 def _first_fast_choice(seconds: dict[JobSpec, float]) -> JobSpec:
     """Return the first job that is nearly as fast as the fastest."""
-    return next(job for job in seconds if seconds[job] <= _TOLERANCE * min(seconds.values()))
+    tolerated = _TOLERANCE * min(seconds.values())
+    return next(job for job in seconds if seconds[job] <= tolerated)
 
 
 def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
@@ -166,9 +165,12 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     with suppress(SpecError):  # The job allows no local steps, or no more of them.
         job, _ = draft(_MAX_PACE)
         allows_local_steps = True
-        for seconds in [options.round_seconds] if options.round_seconds else (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS):
+        round_times: tuple[int, ...] = (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS)
+        if options.round_seconds:
+            round_times = (options.round_seconds,)
+        for seconds in round_times:
             fitted = replace(workload, local_steps=job.training.local_steps)
-            max_steps = job.training.steps // (_MIN_ROUNDS * options.replicas)
+            max_steps = job.training.steps // (MIN_SWARM_ROUNDS * options.replicas)
             steps = min(max_steps, fitted.count_steps_within(job.training, seconds))
             if steps < 1:
                 continue
@@ -181,10 +183,10 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
             if steps == max_steps or (seconds >= MAX_ROUND_SECONDS and _hides_exchange(fitted, job)):
                 break
 
-    if options.optimizer != "muon":  # Muon needs local steps.
+    if not allows_local_steps and options.optimizer != "muon":
+        return 1
+    if workload.inner_optimizer != "muon":  # Muon needs local steps, however short the job and fast the links.
         job, sequence_seconds = draft(1)
-        if not allows_local_steps:
-            return 1
         is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1
         is_fast = not choices or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))

@@ -27,7 +27,8 @@ def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, st
     if adapter.spec is None:
         return options
     base = adapter.spec.model
-    is_own = store is not None and store.read_source(adapter.spec) is not None
+    source = store.read_source(adapter.spec) if store else None
+    is_own = source is not None and not source.is_foreign
     is_same_repository = base.is_on_hub and base.name == model_name
     if options.revision is None and is_own and is_same_repository:
         options = replace(options, revision=base.revision)
@@ -52,15 +53,16 @@ def list_warnings(
         untrained_tokens: The tokens that the run would train without the adapter.
     """
     warnings = [f"About the adapter: {warning}" for warning in adapter.warnings]
-    base, revision = adapter.config.base_model_name_or_path or "", adapter.config.revision
+    base = adapter.config.base_model_name_or_path or ""
+    revision = adapter.config.revision
     if adapter.spec is not None and fitted.is_on_hub:  # The digest of a folder is not known yet.
         has_other_base = adapter.spec.model.digest != fitted.digest
     else:
         has_other_base = bool(base) and Path(base).name != Path(fitted.name).name
     if has_other_base:
         warnings.append(
-            f"The adapter was trained on other weights ({escape_controls(base[:200])}), and may not work with this "
-            "base model."
+            f"The adapter was trained on other weights ({escape_controls(Path(base).name[:200])}), and may not work "
+            "with this base model."
         )
     names_other_revision = base == fitted.name and revision not in (None, "", fitted.revision)
     if names_other_revision and options.revision is None:
@@ -87,6 +89,9 @@ def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, option
 def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[Blob, ...]:
     """Return the first checkpoint, with a fresh optimizer: the blob of each stage, and then the manifest."""
     stages = spec.parallelism.stages
-    weights = (flatten_tensors(spec.model, adapter.tensors, stage, stages) for stage in range(stages))
-    states = (Checkpoint.from_weights(flat, local_steps=spec.training.local_steps) for flat in weights)
-    return tuple(with_manifest([state.to_bytes() for state in states]))
+    blobs = []
+    for stage in range(stages):
+        weights = flatten_tensors(spec.model, adapter.tensors, stage, stages)
+        state = Checkpoint.from_weights(weights, local_steps=spec.training.local_steps)
+        blobs.append(state.to_bytes())
+    return tuple(with_manifest(blobs))

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from sentinel_market.engine.compute.device import list_devices
 from sentinel_market.engine.config.fields import DATA, get_options, validate_values
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.shards import has_local_shards
 from sentinel_market.engine.models.architecture import normalize_architecture
 from sentinel_market.engine.steps.inputs import read_corpus, training_config
@@ -28,6 +28,7 @@ from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
+from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import absolute_name, prepare_again, rebuild_data, validation_name
 from sentinel_market.train.planning.plan import PreparedRun
@@ -52,7 +53,6 @@ class EarlierRun:
         reward_data: In GRPO, the private part of that data, or None if this machine has no copy.
         start: The digest of the checkpoint, and the steps and sequences that led to it.
         blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
-        is_foreign: Whether only a result folder states `source`, so that a stranger may have chosen its paths.
     """
 
     spec: TrainSpec
@@ -61,7 +61,6 @@ class EarlierRun:
     reward_data: bytes | None = field(default=None, repr=False)
     start: StartSection
     blobs: tuple[Blob, ...] = field(repr=False)
-    is_foreign: bool = False
 
 
 def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
@@ -77,10 +76,10 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         folder = folder / BEST_FOLDER
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
-    own_source = store.read_source(record.spec)
-    source = own_source or record.source
+    source = store.read_source(record.spec) or replace(record.source, is_foreign=True)
     if not source.vocabulary_digest:  # The job was posted from another machine.
         source = replace(source, vocabulary_digest=digest_vocabulary(load_tokenizer(folder)))
+    source = replace(source, warnings=bound_warnings(record.warnings))  # They apply to the continued model too.
     require_unchanged_base(record.spec.model, source)
     return EarlierRun(
         spec=record.spec,
@@ -89,7 +88,6 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         reward_data=store.read(record.spec.data.reward_digest),
         start=record.end,
         blobs=tuple(blobs),
-        is_foreign=own_source is None,
     )
 
 
@@ -126,40 +124,32 @@ def prepare_continuation(
     if spec.training.sampling and data is not None:  # GRPO has no second stage, so this is a copy of the same data.
         given = {name: changes.pop(name) for name in _SOURCE_OPTIONS if name in changes}
         given["validation"] = validation_name(given.get("validation", earlier.source.validation))
-        earlier = replace(earlier, source=replace(earlier.source, data=absolute_name(data), **given), reward_data=None)
+        source = replace(earlier.source, data=absolute_name(data), **given)
+        earlier = replace(earlier, source=source, reward_data=None)
         data = None
     inherited = _inherit_values(earlier, options_class)
     is_second_stage = data is not None or changes.get("seq_len") not in (None, spec.model.seq_len)
-    for name, value in changes.items():
-        declared = get_options(options_class)[name]
-        if is_second_stage and declared.group == DATA:
-            continue
-        is_fixed = declared.inherit == "fixed" or (spec.training.sampling and name == "max_tokens")
-        # The user may repeat a fixed option, either as it was resolved or as it was first given.
-        earlier_values = (_as_list(inherited.get(name)), earlier.source.options.get(name))
-        if is_fixed and _as_list(value) not in earlier_values:
-            raise ConfigError(
-                escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
-                + ("or add --data" if declared.group == DATA else "or start a new run with --adapter")
-            )
-    if "objective_args" in changes:
-        changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
+    _require_changeable(earlier, changes, inherited, options_class=options_class, is_second_stage=is_second_stage)
     values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
     options = options_class(**values)
+    if spec.training.has_local_steps and _has_new_rate(earlier, options, start):
+        start = replace(start, clears_momentum=True)
 
     # With local steps, the option `batch_size` counts the batch of one device, and otherwise that of all devices.
     num_batches = len(list_devices(options.device)) if options.device and spec.training.has_local_steps else 1
     step_size = changes["batch_size"] * num_batches if changes.get("batch_size") else spec.step_size
     wanted_sequences = (options.steps or 0) * step_size
-    prepare_stage = partial(
-        _prepare_second_stage, earlier, data, values, wanted_sequences, options=options, dry_run=dry_run
-    )
+
+    def prepare_stage() -> PreparedRun:
+        return _prepare_second_stage(earlier, data, values, wanted_sequences, options=options, dry_run=dry_run)
+
     if is_second_stage:
         run = prepare_stage()
     else:
         run = _prepare_same_data(earlier, options, dry_run=dry_run)
         shape = run.request.shape
-        end = start.sequences + (wanted_sequences or (options.tokens or 0) // shape.mean_length)
+        budget_sequences = (options.tokens or 0) // shape.mean_length
+        end = start.sequences + (wanted_sequences or budget_sequences)
         if earlier.source.fills_budget and changes.keys() & LENGTH_OPTIONS and end > shape.sequences:
             with suppress(ConfigError):  # Without the sources, the run repeats its data, and `complete_plan` warns.
                 run = prepare_stage()
@@ -171,6 +161,28 @@ def prepare_continuation(
     batch_size = changes.get("batch_size", max(1, examples // num_batches))
     request = replace(request, start=start, options=replace(options, batch_size=batch_size))
     return replace(run, request=request, start_blobs=earlier.blobs)
+
+
+def _require_changeable(
+    earlier: EarlierRun,
+    changes: Mapping[str, Any],
+    inherited: Mapping[str, Any],
+    *,
+    options_class: type[TrainOptions],
+    is_second_stage: bool,
+) -> None:
+    """Raise ConfigError if `changes` has a new value for an option that a continued run must keep."""
+    for name, value in changes.items():
+        declared = get_options(options_class)[name]
+        if is_second_stage and declared.group == DATA:
+            continue
+        is_fixed = declared.inherit == "fixed" or (earlier.spec.training.sampling and name == "max_tokens")
+        # The user may repeat a fixed option, either as it was resolved or as it was first given.
+        earlier_values = (_as_list(inherited.get(name)), earlier.source.options.get(name))
+        if is_fixed and _as_list(value) not in earlier_values:
+            problem = escape_controls(f"{name} cannot become {value!r:.80} in a continued run")
+            way_out = "add --data" if declared.group == DATA else "start a new run with --adapter"
+            raise ConfigError(f"{problem}; remove it, or {way_out}")
 
 
 def _prepare_second_stage(
@@ -188,7 +200,8 @@ def _prepare_second_stage(
         values: The given values of `options`.
         num_sequences: The sequences that the stage's steps read, or 0 if its length is in another unit.
     """
-    source, model = earlier.source, earlier.spec.model
+    source = earlier.source
+    model = earlier.spec.model
     budget = options.tokens
     if source.tokens and num_sequences:  # A larger corpus would mix the next text with text that is trained already.
         budget = num_sequences * (options.seq_len or model.seq_len)
@@ -196,11 +209,13 @@ def _prepare_second_stage(
         data = source.data
         if not data:
             raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
-        if earlier.is_foreign:  # No digest covers the new corpus, so any file of this machine could enter it.
+        if source.is_foreign:  # No digest covers the new corpus, so any file of this machine could enter it.
             raise ConfigError(f"this run was started elsewhere, on {data!a:.200}; name the data to read with --data")
         values = {name: getattr(source, name) for name in _SOURCE_OPTIONS} | values
         budget = budget or source.tokens  # Without a budget, a stream might never end.
-    options = type(options)(**values | {"steps": None, "epochs": None, "tokens": budget})  # These only read the data.
+    # These options are used only to read the data, so the budget replaces the length of the run.
+    values = values | {"steps": None, "epochs": None, "tokens": budget}
+    options = type(options)(**values)
     if options.objective != "sft":
         raise ConfigError(f"{options.objective} cannot change --data or --seq-len; start a new run with --adapter")
     if not source.model:
@@ -210,12 +225,14 @@ def _prepare_second_stage(
         source.model, data, options, default_template=source.chat_template, earlier_data=earlier_data, dry_run=dry_run
     )
     model = normalize_architecture(replace(model, seq_len=run.request.model.seq_len))
-    return replace(run, request=replace(run.request, model=model), source=replace(run.source, adapter=source.adapter))
+    new_source = replace(run.source, adapter=source.adapter, warnings=source.warnings + run.source.warnings)
+    return replace(run, request=replace(run.request, model=model), source=new_source)
 
 
 def _prepare_same_data(earlier: EarlierRun, options: TrainOptions, *, dry_run: bool) -> PreparedRun:
     """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
-    spec, sampling = earlier.spec, earlier.spec.training.sampling
+    spec = earlier.spec
+    sampling = spec.training.sampling
     corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
     corpus = corpus.with_reward_data(earlier.reward_data or b"")
     if sampling and not corpus.vocabulary.size:
@@ -309,11 +326,14 @@ def _plan_schedule(
         inherited: The earlier run's options, without its length.
         changes: The options that the user gives now, which override those.
     """
-    config, start = training_config(earlier.spec), earlier.start
+    config = training_config(earlier.spec)
+    start = earlier.start
     position = start.steps - config.steps_before
     # These values would simply finish the earlier run. A given length, in any unit, replaces its remaining steps.
     unchanged = inherited | {"steps": config.steps - position}
-    values = (inherited if changes.keys() & LENGTH_OPTIONS else unchanged) | changes
+    has_new_length = any(name in changes for name in LENGTH_OPTIONS)
+    defaults = inherited if has_new_length else unchanged
+    values = defaults | changes
     if values.get("steps") == 0:
         if not is_second_stage:
             raise ConfigError(f"the run has completed all {config.steps} steps; use --steps to train for longer")
@@ -325,9 +345,28 @@ def _plan_schedule(
         values["decay_steps"] = changes.get("decay_steps")
     if "learning_rate" in changes:
         values["min_learning_rate"] = changes.get("min_learning_rate")  # Its default follows the new peak.
-    elif start.steps > config.warmup_steps:  # An unfinished warm-up goes on to its peak.
-        # Rounding can put the last rate just below the minimum.
-        values["learning_rate"] = max(config.learning_rate_at(position - 1), config.min_learning_rate)
+    else:
+        values["learning_rate"] = _current_peak(config, start)
         if not values["learning_rate"]:
             raise ConfigError("the run's learning rate has decayed to 0; give a new --learning-rate")
     return values, replace(start, earliest_decay=start.steps)
+
+
+def _has_new_rate(earlier: EarlierRun, options: TrainOptions, start: StartSection) -> bool:
+    """Return whether a continued run starts at another learning rate than the earlier run has reached."""
+    config = training_config(earlier.spec)
+    warmup_steps = options.warmup_steps or 0
+    is_warming_up = start.steps < max(warmup_steps, config.warmup_steps)
+    if is_warming_up and warmup_steps != config.warmup_steps:
+        return True
+    if start.earliest_decay < start.steps:  # The schedule goes on unchanged.
+        return False
+    return options.learning_rate != _current_peak(config, start)
+
+
+def _current_peak(config: TrainingConfig, start: StartSection) -> float:
+    """Return the rate of the last step before `start`. During the warm-up, return the peak to which it leads."""
+    if start.steps <= config.warmup_steps:
+        return config.learning_rate
+    last_rate = config.learning_rate_at(start.steps - config.steps_before - 1)
+    return max(last_rate, config.min_learning_rate)  # Rounding can put the last rate just below the minimum.

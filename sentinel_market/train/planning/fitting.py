@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 from sentinel_market.engine.config.spec import (
     MAX_BATCH_SIZE,
     ComputeClass,
-    Optimizer,
     ParallelismSection,
     TrainSpec,
 )
@@ -25,7 +24,7 @@ from sentinel_market.estimates.memory import (
 )
 from sentinel_market.estimates.workload import Workload
 from sentinel_market.train.options import TrainOptions, given_or
-from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
+from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, choose_optimizer
 from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
@@ -39,7 +38,6 @@ _USABLE_MEMORY_SHARE: Final = 0.9
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
     """Return the workload before a spec exists. It assumes that no layer is recomputed or streamed."""
     options = request.options
-    default_optimizer: Optimizer = "adamw" if request.model.is_pretrained else "muon"
     return Workload(
         model=request.model,
         parallelism=ParallelismSection(stages=given_or(options.stages, 1), replicas=options.replicas),
@@ -50,7 +48,7 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
         uses_reference_model=options.uses_reference_model,
         sampling=request.sampling,
         local_steps=given_or(options.local_steps, 1),
-        inner_optimizer=options.optimizer or default_optimizer,
+        inner_optimizer=choose_optimizer(request.model, options),
         portable=compute_class.is_portable,
         has_graphs=uses_graphs(request.model, compute_class),
     )
@@ -94,10 +92,16 @@ def draft_specs(
 
 
 def _fit_waves(spec: TrainSpec, machines: Sequence[Hardware], given_size: int | None) -> TrainSpec:
-    """Return the spec with its waves. It stores codes if they fit beside the given wave, or beside half a wave."""
-    stored, on_the_fly = (with_sampling(spec, stores_codes=choice) for choice in (True, False))
+    """Return the spec with its `wave_size` and `stores_codes`.
+
+    Stored codes speed up sampling, but leave less memory for a wave. They are chosen if the given wave size still fits,
+    or by default if they shrink a wave by at most half.
+    """
+    stored = with_sampling(spec, stores_codes=True)
+    on_the_fly = with_sampling(spec, stores_codes=False)
     needed = min(given_size or choose_wave_size(on_the_fly, machines) / 2, spec.training.batch_size)
-    spec = stored if all(_max_wave_size(stored, machine) >= needed for machine in machines) else on_the_fly
+    codes_fit = all(_max_wave_size(stored, machine) >= needed for machine in machines)
+    spec = stored if codes_fit else on_the_fly
     return with_sampling(spec, wave_size=given_size or choose_wave_size(spec, machines))
 
 
@@ -120,7 +124,9 @@ def _max_wave_size(spec: TrainSpec, machine: Hardware) -> int:
         return plan.device_bytes or plan.host_bytes
 
     # Sampling reuses the memory of the training passes. Waves that are smaller than that would save nothing.
-    limit = max(needed_bytes(1, stores_codes=False), _USABLE_MEMORY_SHARE * (machine.gpu_bytes or machine.host_bytes))
+    training_bytes = needed_bytes(1, stores_codes=False)
+    usable_bytes = _USABLE_MEMORY_SHARE * (machine.gpu_bytes or machine.host_bytes)
+    limit = max(training_bytes, usable_bytes)
     return bisect(range(1, spec.training.batch_size + 1), limit, key=needed_bytes)
 
 

@@ -10,7 +10,14 @@ from dataclasses import fields, replace
 from typing import Final
 
 from sentinel_market.engine.config.objectives import OBJECTIVES
-from sentinel_market.engine.config.spec import MAX_BATCH_SIZE, MAX_UPDATE_TOKENS, Hyperparameters, TrainingSection
+from sentinel_market.engine.config.spec import (
+    MAX_BATCH_SIZE,
+    MAX_UPDATE_TOKENS,
+    Hyperparameters,
+    ModelSection,
+    Optimizer,
+    TrainingSection,
+)
 from sentinel_market.estimates.workload import Workload, loading_seconds
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.plan import DataShape
@@ -20,7 +27,7 @@ from sentinel_market.utils.errors import ConfigError
 _EXAMPLES_PER_STEP: Final = 8
 GROUPS_PER_STEP: Final = 4
 _MIN_STEPS: Final = 24
-"""The fewest steps to aim for. A model learns little from fewer, so a small data set gets small batches."""
+"""The fewest steps to aim for. A model learns little from fewer, so a small dataset gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
 """A batch that grows to hide an upload or to fill a pipeline leaves at least this many steps."""
 _MIN_STEPS_WHEN_BUSY: Final = 200
@@ -36,8 +43,9 @@ OVERHEAD_SHARE: Final = 0.1
 _LOCAL_STEPS: Final = (100, 50, 25, 10, 5)
 """The default steps in a round of a local run. They divide the usual intervals of checkpoints and evaluations."""
 _MIN_ROUNDS: Final = 6
-_MIN_MUON_STEPS: Final = 25
-"""Muon is the default only if a round has this many steps, because Muon restarts in each round."""
+"""The fewest rounds of a single replica, which can evaluate and save only between them."""
+MIN_SWARM_ROUNDS: Final = 20
+"""The fewest rounds that default local steps leave a swarm, because its replicas synchronize only once per round."""
 _MAX_EVALUATIONS: Final = 10
 _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_EVAL_PROMPTS: Final = 32
@@ -72,7 +80,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         return given
     if workload.sampling is not None:
         return GROUPS_PER_STEP * workload.sampling.group_size
-    sequences_read = math.ceil(_count_rows(data, options) / options.replicas / devices)  # This is for each of them.
+    sequences_read = math.ceil(_count_rows(data, options) / options.replicas / devices)  # By one replica or device.
     given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
 
@@ -114,16 +122,30 @@ def _divide_batch(batch_size: int, workload: Workload) -> int:
     return batch_size // devices
 
 
+def choose_optimizer(model: ModelSection, options: TrainOptions) -> Optimizer:
+    """Return the optimizer of a run that can take local steps. Without them, a run always uses AdamW.
+
+    The default depends on neither the length nor the machines, so a short trial has the optimizer of the long run.
+    """
+    if options.optimizer is not None:
+        return options.optimizer
+    if options.replicas > 1 and not model.is_pretrained:
+        return "muon"
+    return "adamw"
+
+
 def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
     """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
     if workload.inner_optimizer != "muon" or options.objective != "sft" or workload.parallelism.stages > 1:
         return 1
     draft = plan_training(replace(workload, local_steps=2), data, options)
     step_tokens = draft.batch_size * workload.model.seq_len
-    most = min(draft.steps / options.replicas / _MIN_ROUNDS, MAX_UPDATE_TOKENS / step_tokens)
-    local_steps = next((steps for steps in _LOCAL_STEPS if steps <= most), 2)
-    is_default = local_steps >= _MIN_MUON_STEPS and options.replicas == workload.parallelism.devices == 1
-    return local_steps if options.optimizer == "muon" or is_default else 1
+    min_rounds = MIN_SWARM_ROUNDS if options.replicas > 1 else _MIN_ROUNDS
+    longest_round = min(draft.steps / options.replicas / min_rounds, MAX_UPDATE_TOKENS / step_tokens)
+    for local_steps in _LOCAL_STEPS:
+        if local_steps <= longest_round:
+            return local_steps
+    return 2
 
 
 def choose_learning_rate(workload: Workload) -> float:
@@ -178,7 +200,8 @@ def plan_training(
     steps_per_replica = max(1, rounding(num_sequences / batch_size / options.replicas / devices))
     steps = options.steps or options.replicas * steps_per_replica
     # Devices warm up for as long as the same number of replicas would.
-    warmup_steps = min(100 * options.replicas, math.ceil(steps * devices // 10 / devices))
+    warmup_batches = steps * devices // 10
+    warmup_steps = min(100 * options.replicas, math.ceil(warmup_batches / devices))
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
         workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)
@@ -211,7 +234,8 @@ def _count_rows(data: DataShape, options: TrainOptions) -> float:
 
 def check_intervals(local_steps: int, options: TrainOptions) -> tuple[str, ...]:
     """Return a warning if a given interval of checkpoints or evaluations ends inside a round of local steps."""
-    if options.save_steps % local_steps == given_or(options.eval_steps, 0) % local_steps == 0:
+    eval_steps = given_or(options.eval_steps, 0)
+    if options.save_steps % local_steps == 0 and eval_steps % local_steps == 0:
         return ()
     return (f"Checkpoints and evaluations wait for the end of a round of {local_steps} steps; see --local-steps.",)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import cache
 from itertools import tee
+from pathlib import Path
 
 import torch
 
@@ -56,11 +57,13 @@ class LocalPlan(TrainPlan):
         devices: Each of them trains in a process of its own. The first also evaluates.
         memory: The fastest way to hold the model in the memory that was free. Its main memory is for all processes.
         seconds: The estimated duration.
+        folder: The output folder, which also holds the state of the unfinished run.
     """
 
     devices: tuple[str, ...]
     memory: MemoryPlan
     seconds: int
+    folder: Path
 
     def __str__(self) -> str:
         model = self.spec.model
@@ -95,18 +98,22 @@ def local_devices(options: TrainOptions) -> tuple[str, ...]:
     return devices
 
 
-def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> LocalPlan:
+def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, max_threads: int = 0) -> LocalPlan:
     """Choose the spec for this machine, which is measured once a process.
 
     Args:
-        training: The hyperparameters of an interrupted run, which are then not chosen again.
+        training: The hyperparameters of an interrupted run, which are then not chosen again. Only the precision
+            follows the device.
+        max_threads: The CPU threads of an interrupted run, or 0. Using more would change its bits.
 
     Raises:
         UserError: The run does not fit the free memory, or its options contradict each other.
     """
     devices = local_devices(run.request.options)
     device = devices[0]
-    compute_class = _choose_class(run.request, devices)
+    compute_class = _choose_class(run.request, devices, max_threads)
+    if training:
+        training = replace(training, precision=run.request.options.precision or compute_class.default_precision)
     hardware = measure_hardware(device, portable=compute_class.is_portable)
     spec, memory = _choose_spec(run.request, compute_class, hardware, devices=devices, training=training)
     if spec.training.has_local_steps and not compute_class.is_portable:
@@ -123,7 +130,13 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
         workload = replace(workload, activation_checkpointing=False)
     warnings = (*check_precision(workload), *check_intervals(spec.training.local_steps, run.request.options))
     plan = complete_plan(replace(run, warnings=run.warnings + warnings), spec)
-    return LocalPlan(**vars(plan), devices=devices, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
+    return LocalPlan(
+        **vars(plan),
+        folder=Path(spec.name),
+        devices=devices,
+        memory=memory,
+        seconds=math.ceil(_estimate_seconds(workload, spec)),
+    )
 
 
 def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
@@ -132,8 +145,9 @@ def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]
         plans = list_stage_plans(spec, on_gpu=on_gpu)
     else:
         plans = list_pipeline_plans(spec, pipeline_state(spec), on_gpu=on_gpu)
-    devices, updates = spec.parallelism.devices, merge_bytes(spec)
-    return tuple(plan._replace(host_bytes=devices * (plan.host_bytes + updates)) for plan in plans)
+    devices = spec.parallelism.devices
+    update_bytes = merge_bytes(spec)
+    return tuple(plan._replace(host_bytes=devices * (plan.host_bytes + update_bytes)) for plan in plans)
 
 
 def measure_hardware(device: str, *, portable: bool) -> Hardware:
@@ -159,15 +173,19 @@ def _require_equal_devices(devices: Sequence[str]) -> None:
             )
 
 
-def _choose_class(request: TrainRequest, devices: Sequence[str]) -> ComputeClass:
-    options, device = request.options, devices[0]
+def _choose_class(request: TrainRequest, devices: Sequence[str], max_threads: int) -> ComputeClass:
+    options = request.options
+    device = devices[0]
     if options.compute_class == PORTABLE:
         if options.compile:
             raise ConfigError("--compile changes the bits that --compute-class portable fixes; remove one of them")
         require_portable(request.model)  # This comes first, because the self-test can take minutes.
         require_implementation(device, compiles=True)
         return portable_class()
-    native = _identify_class_once(device, max(1, torch.get_num_threads() // len(devices)))
+    threads = max(1, torch.get_num_threads() // len(devices))
+    if max_threads:
+        threads = min(threads, max_threads)
+    native = _identify_class_once(device, threads)
     if not options.allows_class(native):
         raise ConfigError(
             f"this machine has the compute class {native}, and not {options.compute_class!r:.120}; "
@@ -196,18 +214,20 @@ def _choose_spec(
     training: TrainingSection | None,
 ) -> tuple[TrainSpec, MemoryPlan]:
     """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
-    options, device = request.options, devices[0]
+    options = request.options
+    device = devices[0]
     workload = draft_workload(request, compute_class, hardware)
     workload = replace(workload, parallelism=replace(workload.parallelism, devices=len(devices)))
     if options.local_steps is None:
         workload = replace(workload, local_steps=choose_local_steps(workload, request.shape, options))
 
     def write(fitted: Workload) -> TrainSpec:
-        return request.to_spec(
-            training or plan_training(fitted, request.shape, options), fitted.parallelism, compute_class
-        )
+        section = training or plan_training(fitted, request.shape, options)
+        return request.to_spec(section, fitted.parallelism, compute_class)
 
-    fit = partial(_fit, hardware=hardware, device=device)
+    def fit(spec: TrainSpec) -> Workload:
+        return _fit(spec, hardware, device)
+
     drafts = draft_specs(workload, options, [hardware], write=write, fit=fit)
     # Drafts are made on demand, because each one measures the data's lengths, and the first usually fits.
     resident_specs, streamed_specs = tee(drafts if training is None else [write(workload)])

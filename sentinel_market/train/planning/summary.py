@@ -50,7 +50,8 @@ def format_memory(memory: MemoryPlan) -> str:
 
 
 def _describe_model(plan: TrainPlan) -> list[str]:
-    spec, model = plan.spec, plan.spec.model
+    spec = plan.spec
+    model = spec.model
     parameters = get_meta_model(model).named_parameters()
     num_parameters = sum(weight.numel() for key, weight in parameters if ".lora_" not in key)
     trained = f"LoRA adapters of rank {model.lora_rank}" if model.is_lora else "all weights"
@@ -77,8 +78,10 @@ def _describe_model(plan: TrainPlan) -> list[str]:
 
 
 def _describe_training(plan: TrainPlan) -> list[str]:
-    spec, shape = plan.spec, plan.request.shape
-    training, size = spec.training, spec.step_size
+    spec = plan.spec
+    shape = plan.request.shape
+    training = spec.training
+    size = spec.step_size
     rows = training.rows_per_step * spec.parallelism.devices
     examples = format_count(shape.examples_in(size), "example" if spec.model.is_pretrained else "sequence")
     if shape.examples_in(size) > size:
@@ -150,5 +153,7 @@ def _describe_merges(spec: TrainSpec) -> str:
 
 
 def _wrap(sentences: Sequence[str]) -> list[str]:
-    paragraphs = (textwrap.wrap(escape_controls(text), _TEXT_COLUMNS, break_on_hyphens=False) for text in sentences)
-    return [line for paragraph in paragraphs for line in paragraph]
+    lines = []
+    for sentence in sentences:
+        lines += textwrap.wrap(escape_controls(sentence), _TEXT_COLUMNS, break_on_hyphens=False)
+    return lines

@@ -43,7 +43,7 @@ def assert_bits_of_a_local_run(market: Market, spec: JobSpec, records: Sequence[
 
 @pytest.mark.live
 def test_a_job_has_the_bits_of_a_local_run_despite_three_cheats(market: Market, agent: ModelSection) -> None:
-    spec = make_spec(agent, guess_corpus(), audit="all", steps=5, objective_args={"beta": 0.04}, **guess_settings())
+    spec = make_spec(agent, guess_corpus(), audit="all", steps=5, beta=0.04, **guess_settings())
     market.net.admit(market.start_verifier().party)  # It countersigns.
     job_id = market.post(spec, [market.start_verifier().party], corpus=guess_corpus())
     market.start_answering(job_id, spec, guess_corpus(), play())

@@ -24,7 +24,7 @@ def sentinel(tmp_path: Path) -> CommandLine:
     [
         (["nonsense"], "No such command"),
         (["tune", "a", "b", "--offline", "--objective", "dpo"], "leave out --offline"),
-        (["tune", "a", "b", "--objective-arg", "beta"], "write it like beta=0.2"),
+        (["tune", "a", "b", "--beta", "high"], "high"),
         (["key", "new"], "Missing argument"),
         (["key", "new", "Bad/Name"], "is not a key name"),
         (["key", "rotate", "bob"], "there is no key 'bob'"),

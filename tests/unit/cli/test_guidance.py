@@ -54,7 +54,7 @@ def test_a_continuation_claims_no_default_of_a_new_run(sentinel, default):
         ("tune m d --num-epochs 1", "--epochs"),
         ("tune m d --output_dir x", "--out"),
         ("tune m d --load_in_4bit", "--quantization"),
-        ("tune m d --beta 1", "--objective-arg"),
+        ("tune m d --objective-arg beta=1", "--beta"),
         ("tune m d --gradient_accumulation_steps 2", "--microbatch-size"),
         ("tune m d --push_to_hub", "sentinel model push"),
         ("tune m d --learning_rate 1", "--learning-rate"),

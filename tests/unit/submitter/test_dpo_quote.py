@@ -34,7 +34,7 @@ def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
 
 
 def test_the_quote_counts_pairs_and_shows_one(base: Path) -> None:
-    quoted = quote(base, objective_args={"beta": 0.2})
+    quoted = quote(base, beta=0.2)
     text = " ".join(str(quoted).split())
     assert "chosen Yes.<|end|> rejected No.<|end|>" in text
     assert "DPO with beta 0.2." in text
@@ -55,11 +55,11 @@ def test_what_has_no_reference_is_refused(base: Path, options: dict[str, Any], w
 
 
 def test_a_continued_job_keeps_the_objective(base: Path, tmp_path: Path) -> None:
-    first = quote(base, write_rows(tmp_path / "pairs.jsonl", ROWS), objective_args={"beta": 0.2})
+    first = quote(base, write_rows(tmp_path / "pairs.jsonl", ROWS), beta=0.2)
     assert rebuild_data(first.spec, first.source).to_bytes() == first.data
     training = continue_from(first).spec.training
     assert training.objective == "dpo"
-    assert training.objective_args == {"beta": 0.2}
+    assert training.beta == 0.2
     with pytest.raises(UserError, match="objective cannot become 'sft'"):
         continue_from(first, objective="sft")
 
@@ -67,9 +67,9 @@ def test_a_continued_job_keeps_the_objective(base: Path, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"objective_args": {"tau": 1}}, "has no hyperparameter 'tau'; it has beta"),
-        ({"objective_args": {"beta": 11}}, "beta is 11; it must be from 0.001 to 10"),
-        ({"objective_args": {"beta": 1}, "objective": "sft", "data": chat_rows(100)}, "choose another --objective"),
+        ({"beta": 0}, "beta is 0; it must be from 0.001 to 10"),
+        ({"beta": 11}, "beta is 11; it must be from 0.001 to 10"),
+        ({"beta": 1, "objective": "sft", "data": chat_rows(100)}, "choose another --objective"),
     ],
 )
 def test_a_wrong_hyperparameter_is_refused(base: Path, options: dict[str, Any], message: str) -> None:

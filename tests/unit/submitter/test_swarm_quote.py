@@ -96,10 +96,17 @@ def test_chosen_local_steps_from_scratch_use_muon_and_count_its_time(home: JobPl
 
 @pytest.mark.slow
 def test_local_steps_need_enough_rounds_and_a_clear_gain() -> None:
-    short = plan_job(request_at_home(steps=1001, batch_size=32)).spec.training
+    short = plan_job(request_at_home(steps=1001, batch_size=32, optimizer="adamw")).spec.training
     assert short.local_steps == 2 * (1001 // (4 * 20))
     assert short.steps == 1001
-    assert plan_job(request_at_home(link=GIGABIT, batch_size=4096)).spec.training.local_steps == 1
+    assert plan_job(request_at_home(link=GIGABIT, batch_size=4096, optimizer="adamw")).spec.training.local_steps == 1
+
+
+@pytest.mark.slow
+def test_a_short_trial_has_the_optimizer_of_the_long_run(home: JobPlan) -> None:
+    training = plan_job(request_at_home(steps=8)).spec.training
+    assert training.optimizer == home.spec.training.optimizer
+    assert training.learning_rate == home.spec.training.learning_rate
 
 
 def test_muon_gets_local_steps_even_in_a_brief_job() -> None:

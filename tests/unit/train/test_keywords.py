@@ -65,9 +65,9 @@ def test_no_name_of_trl_gets_a_look_alike() -> None:
     classes = [getattr(trl, method + kind) for method in ("SFT", "DPO", "GRPO") for kind in ("Config", "Trainer")]
     names = {name for item in classes for name in inspect.signature(item).parameters}
     assert {"reward_funcs", "num_train_epochs"} <= names
-    assert Options.from_values({"objective": "dpo", "beta": 0.04}).objective_args == {"beta": 0.04}
+    assert Options.from_values({"objective": "dpo", "beta": 0.04}).beta == 0.04
     messages = []
-    for name in names - {"beta", *get_options(Options)}:
+    for name in names - set(get_options(Options)):
         with pytest.raises(UserError, match=name) as caught:
             require_names([name], get_options(Options))
         messages.append(str(caught.value))

@@ -91,11 +91,11 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"schedule": "constant", "decay_steps": 5}, "a constant schedule has no --decay-steps 5"),
         ({"steps": True}, "steps is True; it must be an integer from 1 to 100,000,000"),
         ({"bits": 3}, "bits is 3; it must be one of 2, 4, 8, 32"),
-        ({"target_modules": "q_proj"}, "target_modules is 'q_proj'; it must be a list of strings"),
+        ({"target_modules": 7}, "target_modules is 7; it must be a list of strings"),
         ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
         ({"verifiers": ["bob"]}, "verifiers is ['bob']; it must be a list of addresses"),
         ({"name": "a/b"}, "name is 'a/b'; it must be up to 64 letters"),
-        ({"objective_args": {"beta": 1}}, "the objective sft has no hyperparameter 'beta'"),
+        ({"beta": 1}, "beta is 1, but the objective sft has none"),
         ({"objective": "dpo", "stages": 2}, "stages is 2; the objective dpo needs --stages 1"),
         ({"learning_rate": 0.1, "min_learning_rate": 0.2}, "min_learning_rate is 0.2; it must be"),
         ({"steps": 5, "warmup_steps": 6.0}, "warmup_steps is 6.0; it must be an integer"),
@@ -116,11 +116,20 @@ def test_an_amount_may_be_a_number() -> None:
     assert Options(budget=1e-7).budget == "0.0000001"
 
 
+def test_a_linear_schedule_and_all_linear_are_flags_keys_and_keywords(tmp_path: Path) -> None:
+    config = tmp_path / "job.toml"
+    config.write_text('schedule = "linear"\ntarget_modules = "all-linear"\n')
+    expected = {"schedule": "linear", "target_modules": ("all-linear",)}
+    assert parse("--config", str(config)) == expected
+    assert parse("--schedule", "linear", "--target-modules", "all-linear") == expected
+    assert Options(schedule="linear", target_modules="all-linear").non_defaults() == expected
+
+
 def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None:
     config = tmp_path / "job.toml"
-    config.write_text("steps = 9\nkeep_history = true\nobjective_args = { alpha = 1.0, beta = 2.0 }\n")
-    values = parse("--config", str(config), "--objective-arg", "beta=3", "--epochs", "2")
-    assert values == {"keep_history": True, "objective_args": {"alpha": 1.0, "beta": 3.0}, "epochs": 2}
+    config.write_text("steps = 9\nkeep_history = true\nbeta = 2\n")
+    values = parse("--config", str(config), "--beta", "3", "--epochs", "2")
+    assert values == {"keep_history": True, "beta": 3.0, "epochs": 2}
 
 
 @pytest.mark.parametrize("text", ["4100000000", "4100000k", "4100M", "4.1B", "0.0041T", "4.1e9"])

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import csv
+import json
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
@@ -22,6 +24,7 @@ import torch
 
 import sentinel_market
 from sentinel_market.cli.options import format_flags
+from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.engine.layers import layer_runner
 from sentinel_market.engine.stages.streaming import StreamedStage
@@ -45,7 +48,7 @@ from sentinel_market.utils.settings import load_settings
 from testbed.models import ALL_CONFIGS, write_model
 from tests.support.command_line import CommandLine
 from tests.support.variants import soak
-from tests.unit.submitter.support import chat_rows, write_rows
+from tests.unit.submitter.support import chat_rows, quote, write_rows
 
 pytestmark = pytest.mark.slow
 
@@ -70,8 +73,8 @@ def sentinel(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Com
     return CommandLine(tmp_path / "home")
 
 
-def plan(**changes: Any) -> LocalPlan:
-    return tune.plan_run("base", "rows.jsonl", replace(OPTIONS, **changes), load_settings())
+def plan(out: str | None = None, **changes: Any) -> LocalPlan:
+    return tune.plan_run("base", "rows.jsonl", replace(OPTIONS, **changes), load_settings(), out=out)
 
 
 def train(planned: LocalPlan, folder: str) -> RunRecord:
@@ -79,13 +82,13 @@ def train(planned: LocalPlan, folder: str) -> RunRecord:
 
 
 def start(planned: LocalPlan) -> closing[loop.LocalRun]:
-    return closing(loop.LocalRun(planned, load_settings().runs_dir))
+    return closing(loop.LocalRun(planned, planned.folder))
 
 
 def abandon(planned: LocalPlan, *, steps: int) -> None:
     with start(planned) as run:
         *_, last = islice(run.train(), steps + 1)
-        assert last.step == steps
+        assert last.step == planned.spec.start.steps + steps
 
 
 def test_one_call_trains_and_another_continues(capsys: pytest.CaptureFixture[str]) -> None:
@@ -156,24 +159,133 @@ def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages
     assert again.spec.training.batch_size == 2
     with start(again) as run:
         assert run.steps == 2
-        with pytest.raises(ConfigError, match="same run"):
-            train(again, "twice")
-    assert train(again, "resumed").files == whole.files
-    assert not plan(stages=stages).warnings
+        with pytest.raises(ConfigError, match="another process"):
+            train(again, "base-tuned")
+    assert train(again, "base-tuned").files == whole.files
+    assert plan(stages=stages).folder == Path("base-tuned-2")
 
 
-def test_a_damaged_checkpoint_or_another_base_is_not_resumed() -> None:
-    whole = train(plan(), "whole")
-    abandon(plan(), steps=2)
-    max(Path("home/runs").glob("*/checkpoint/*"), key=lambda path: path.stat().st_size).write_bytes(b"damaged")
-    assert train(plan(), "again").checkpoint == whole.checkpoint
+def read_files(folder: str) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
-    abandon(plan(), steps=2)
+
+def test_another_command_is_told_its_difference_and_changes_nothing() -> None:
+    abandon(plan("model"), steps=2)
+    files = read_files("model")
+    changes: dict[str, dict[str, Any]] = {
+        "--steps 6": {"steps": 7},
+        "the default --seed": {"seed": 1},
+        "number of devices": {"device": "cpu,cpu"},
+    }
+    for difference, change in changes.items():
+        with pytest.raises(ConfigError, match=difference):
+            plan("model", **change)
+    write_rows(Path("rows.jsonl"), chat_rows(61))
+    with pytest.raises(ConfigError, match="other data"):
+        train(plan(), "model")
     with Path("base/model.safetensors").open("r+b") as file:
         file.seek(-4, 2)
         file.write(bytes(4))
-    with start(plan()) as run:
-        assert run.steps == 0
+    with pytest.raises(ConfigError, match="other weights"):
+        plan("model")
+    assert read_files("model") == files
+
+
+def test_each_command_finds_its_own_default_folder() -> None:
+    abandon(plan(), steps=0)
+    assert not Path("base-tuned").exists()
+    abandon(plan(), steps=2)
+    abandon(plan(seed=1), steps=2)
+    assert plan().folder == Path("base-tuned")
+    shutil.rmtree("base-tuned")
+    assert plan(seed=1).folder == Path("base-tuned-2")
+
+
+def test_a_damaged_or_hostile_state_is_refused() -> None:
+    planned = plan("model")
+    abandon(planned, steps=2)
+    state_file = Path("model/run-state/state.json")
+    state = json.loads(state_file.read_text())
+    outside = [{"steps": 2, "checkpoint": "../../../rows.jsonl"}]
+    for change in ({"steps": 7}, {"steps": -1}, {"metrics": {}}, {"checkpoint": "0" * 64}, {"validation": outside}):
+        state_file.write_text(json.dumps(state | change))
+        with pytest.raises(ConfigError, match="run-state is damaged"):
+            train(planned, "model")
+
+    state_file.write_text(json.dumps(state | {"result_names": ["../rows.jsonl", "run-state"]}))
+    link = Path("model/run-state/rollouts")
+    link.symlink_to(Path("base").resolve())
+    with pytest.raises(ConfigError, match="run-state is damaged"):
+        train(planned, "model")
+    link.unlink()
+    assert train(planned, "model").steps == 6
+    assert Path("rows.jsonl").exists()
+
+
+def move_to_a_new_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(Path("new-home").resolve()))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("new-cache").resolve()))
+
+
+@pytest.mark.parametrize("kind", ["the same data", "a second stage", "an adapter"])
+def test_a_run_that_starts_from_a_result_resumes_on_a_new_machine(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def plan_from(result: str, out: str) -> LocalPlan:
+        if kind == "an adapter":
+            return plan(out, adapter=result, steps=3)
+        changes = {"steps": 3, "data": "more.jsonl" if kind == "a second stage" else None}
+        return tune.plan_continuation(tune.read_checkpoint(result, load_settings(), best=False), changes, out=out)
+
+    write_rows(Path("more.jsonl"), chat_rows(100))
+    train(plan(steps=2), "first")
+    whole = train(plan_from("first", "whole"), "whole")
+    abandon(plan_from("first", "model"), steps=2)
+    with pytest.raises(ConfigError, match="unfinished run"):
+        plan_from("whole", "model")
+    move_to_a_new_machine(monkeypatch)
+    Path("first").rename("moved")
+    again = plan_from("moved", "model")
+    assert "resumes after step" in again.warnings[-1]
+    assert train(again, "model").end == whole.end
+
+
+def test_a_strangers_paths_stay_untrusted_in_a_continued_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    train(plan(steps=1), "theirs")
+    move_to_a_new_machine(monkeypatch)
+    sentinel_market.resume("theirs", steps=1, out="mine")
+    with pytest.raises(ConfigError, match=r"elsewhere.*rows\.jsonl"):
+        sentinel_market.resume("mine", steps=1, seq_len=128, dry_run=True)
+
+
+def test_a_script_saves_on_sigterm_and_then_calls_its_own_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    saved_steps = []
+    write_result = loop.write_result
+
+    def handler(*_: object) -> None:
+        saved_steps.append(read_record(Path("model")).steps)
+
+    def stop_after_step_1(_: ProgressPrinter, progress: TrainProgress) -> None:
+        if progress.step == 1:
+            signal.raise_signal(signal.SIGTERM)
+
+    def repeat_the_signal(*args: Any, **kwargs: Any) -> None:
+        signal.raise_signal(signal.SIGTERM)
+        write_result(*args, **kwargs)
+
+    monkeypatch.setattr(ProgressPrinter, "show", stop_after_step_1)
+    monkeypatch.setattr(loop, "write_result", repeat_the_signal)
+    earlier_handler = signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            sentinel_market.tune("base", "rows.jsonl", steps=6, out="model")
+        assert signal.getsignal(signal.SIGTERM) is handler
+    finally:
+        signal.signal(signal.SIGTERM, earlier_handler)
+    assert saved_steps == [1]
+
+
+def test_a_script_can_train_outside_of_the_main_thread() -> None:
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(sentinel_market.tune, "base", "rows.jsonl", steps=1, validation=0).result().record.steps == 1
 
 
 def test_layers_that_do_not_fit_are_streamed_to_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -203,7 +315,7 @@ def test_a_local_swarm_streams_its_trained_layers_to_the_same_bits(monkeypatch: 
 def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: pytest.MonkeyPatch) -> None:
     losses = iter([5.0, 2.0, 3.0, 4.0])
     monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(next(losses), None))
-    abandon(plan(), steps=4)
+    abandon(plan("model"), steps=4)
     record = train(plan(), "model")
     best = read_record(Path("model", BEST_FOLDER))
     assert record.validation_loss == 4.0
@@ -232,23 +344,15 @@ def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.
         train(plan(save_steps=2, eval_steps=6), "model")
     assert find_changes(Path("model/checkpoint-2")) == []
     assert not Path("model/checkpoint-4").exists()
-    Path("model/checkpoint-4.unfinished/unfinished-1").mkdir(parents=True)  # SIGKILL would leave this.
     Path("model/scores.txt").write_text("The user has evaluated a checkpoint.")
-    with pytest.raises(ConfigError, match="model already exists"):
-        tune.choose_folder(plan(save_steps=2, seed=1), "model")
-    with pytest.raises(ConfigError, match="checkpoint-2 is from another run"):
-        tune.choose_folder(replace(plan(save_steps=2, seed=1), is_resumed=True), "model")
-
-    again = plan(save_steps=4, eval_steps=6)
-    tune.require_outputs("model", ())
-    whole = train(again, str(tune.choose_folder(again, "model")))
+    whole = train(plan("model", save_steps=4, eval_steps=6), "model")
     assert list_checkpoints("model") == ["checkpoint-2", "checkpoint-4"]
     shutil.rmtree("model/checkpoint-4")
     Path("model/scores.txt").unlink()
     assert find_changes(Path("model")) == []
 
     earlier = tune.read_checkpoint("model/checkpoint-2", load_settings(), best=False)
-    assert train(tune.plan_continuation(earlier, {"save_steps": 3}, load_settings()), "branch").end == whole.end
+    assert train(tune.plan_continuation(earlier, {"save_steps": 3}), "branch").end == whole.end
     assert list_checkpoints("branch") == ["checkpoint-3", "checkpoint-6"]
 
 
@@ -264,9 +368,21 @@ def test_a_checkpoint_that_cannot_be_written_costs_no_step(caplog: pytest.LogCap
     assert list_checkpoints("model") == []
 
 
-def test_too_many_checkpoints_are_refused() -> None:
+def test_save_total_limit_keeps_the_newest_checkpoints(sentinel: CommandLine) -> None:
+    Path("job.toml").write_text("save_total_limit = 2")
+    sentinel(*TUNE, "--steps", "12", "--save-steps", "4", "--config", "job.toml", "--max-tokens", "1", "--out", "model")
+    assert list_checkpoints("model") == ["checkpoint-12", "checkpoint-8"]
+    sentinel_market.resume("model", steps=3, save_steps=1, out="continued")
+    assert list_checkpoints("continued") == ["checkpoint-14", "checkpoint-15"]
+    assert "add --save-steps" in sentinel(*TUNE, "--save-total-limit", "2", code=2).output
+    with pytest.raises(ConfigError, match=r"--save-total-limit is 2.*--local"):
+        Options(save_steps=1, save_total_limit=2)
+
+
+def test_only_a_network_limits_the_number_of_saves() -> None:
+    assert plan(steps=1001, save_steps=1, save_total_limit=2).spec.num_saves == 1001
     with pytest.raises(SpecError, match="save_steps is 1;"):
-        plan(steps=1001, save_steps=1)
+        quote("base", rows="rows.jsonl", steps=1001, save_steps=1)
 
 
 def stop_in_step_4(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
@@ -298,21 +414,20 @@ def test_a_stopped_command_resumes_or_continues_to_the_same_bits(
     assert len({read_record(Path(name)).checkpoint for name in (whole["result"], "continued", "model")}) == 1
 
 
-@pytest.mark.parametrize("change", ["a file of the user", "another run", "a damaged state"])
-def test_a_stopped_result_is_replaced_only_if_nothing_is_lost(
-    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, change: str
+def test_a_stopped_result_is_replaced_and_the_users_files_stay(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stop_in_step_4(sentinel, monkeypatch, "--out", "model")
-    stopped, seed = read_record(Path("model")), "0"
-    if change == "a file of the user":
-        Path("model", "notes.txt").touch()
-    elif change == "another run":
-        seed = "1"
-        stop_in_step_4(sentinel, monkeypatch, "--out", "other", "--seed", seed)
-    else:
-        next(load_settings().runs_dir.rglob(stopped.checkpoint)).unlink()
-    assert "name a new or empty folder" in sentinel(*TUNE, "--out", "model", "--seed", seed, code=2).output
-    assert read_record(Path("model")) == stopped
+    arguments = ("--out", "model", "--max-tokens", "1")
+    stop_in_step_4(sentinel, monkeypatch, *arguments)
+    sentinel("model", "verify", "model")
+    sentinel("model", "merge", "model", "merged")
+    assert not Path("merged/run-state").exists()
+    Path("model/adapter").write_text("mine")
+    assert "model/adapter" in sentinel(*TUNE, *arguments, "--merge", code=2).output
+    assert "repeat its command" in sentinel("model", "verify", "model", code=2).output
+    assert "resumes after step 6" in sentinel(*TUNE, *arguments).output
+    assert Path("model/adapter").read_text() == "mine"
+    assert "has ended" in sentinel(*TUNE, *arguments, code=2).output
 
 
 @pytest.mark.parametrize(("local_steps", "shown"), [(1, [0, 2, 4, 5]), (2, list(range(11)))])
@@ -355,43 +470,39 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
         train(plan(**options), "stopped")
     assert read_record(Path("stopped")).steps == 2 * local_steps
 
-    again = plan(**options)
+    shutil.copytree("stopped", "resumed")
+    again = plan("resumed", **options)
     assert again.warnings
     assert train(again, "resumed").files == whole.files
-    continuation = tune.plan_continuation(
-        tune.read_checkpoint("stopped", load_settings(), best=False), {}, load_settings()
-    )
+    continuation = tune.plan_continuation(tune.read_checkpoint("stopped", load_settings(), best=False), {})
     assert train(continuation, "continued").end == whole.end
 
 
-def test_a_swarm_takes_muon_only_for_local_steps_from_scratch() -> None:
+def test_a_swarm_from_scratch_takes_muon_at_any_length() -> None:
     assert plan(replicas=2, local_steps=2).spec.training.optimizer == "adamw"
     Path("base/model.safetensors").unlink()
     scratch = {"replicas": 2, "lora_rank": None}
-    assert plan(**scratch).spec.training.optimizer == "adamw"
-    default = plan(**scratch, local_steps=2).spec.training
-    chosen = plan(**scratch, local_steps=2, optimizer="adamw").spec.training
-    assert default.optimizer == "muon"
-    assert chosen.optimizer == "adamw"
-    assert default.learning_rate == 4 * chosen.learning_rate
+    for other in ({"optimizer": "adamw"}, {"local_steps": 1}):
+        synchronous = plan(**scratch, **other).spec.training
+        assert (synchronous.optimizer, synchronous.local_steps) == ("adamw", 1)
+    for steps, local_steps in ((6, 2), (1000, 25)):
+        default = plan(**scratch, steps=steps).spec.training
+        assert (default.optimizer, default.local_steps) == ("muon", local_steps)
+        assert default.learning_rate == 4 * synchronous.learning_rate
 
 
-def test_one_replica_takes_muon_in_a_long_run_from_scratch() -> None:
+def test_one_replica_takes_adamw_at_any_length_and_on_any_devices() -> None:
     def choose(**changes: Any) -> tuple[str, int]:
         training = plan(lora_rank=None, **changes).spec.training
         return training.optimizer, training.local_steps
 
-    assert choose(steps=400) == ("adamw", 1)
-    assert choose(steps=400, optimizer="muon") == ("muon", 50)
     with pytest.raises(SpecError, match=r"muon.*--stages 1"):
         choose(optimizer="muon", stages=2)
     Path("base/model.safetensors").unlink()
-    assert choose(steps=149) == ("adamw", 1)
-    assert choose(steps=150) == ("muon", 25)
-    assert choose(steps=5000) == ("muon", 100)
-    assert choose(steps=400, local_steps=7) == ("muon", 7)
-    for other in ({"optimizer": "adamw"}, {"local_steps": 1}, {"replicas": 2}, {"device": "cpu,cpu"}):
-        assert choose(steps=400, **other) == ("adamw", 1)
+    for steps in (149, 150, 5000):
+        assert choose(steps=steps) == choose(steps=steps, device="cpu,cpu") == ("adamw", 1)
+    assert choose(steps=400, local_steps=7) == ("adamw", 7)
+    assert choose(steps=400, optimizer="muon") == ("muon", 50)
 
 
 def test_one_replica_with_muon_learns_resumes_and_continues(capsys: pytest.CaptureFixture[str]) -> None:
@@ -403,11 +514,12 @@ def test_one_replica_with_muon_learns_resumes_and_continues(capsys: pytest.Captu
     assert whole.validation[-1].loss < whole.validation[0].loss - 0.1
     assert "| local steps | 2 |" in Path("whole/README.md").read_text()
 
-    with start(plan(**options)) as run:
+    with start(plan("stopped", **options)) as run:
         list(islice(run.train(), 2))
-        assert run.write_result(Path("stopped")).steps == 2
-    again = plan(**options)
-    assert again.is_resumed
+        assert run.write_result().steps == 2
+    shutil.copytree("stopped", "resumed")
+    again = plan("resumed", **options)
+    assert "resumes after step 2" in again.warnings[-1]
     assert train(again, "resumed").files == whole.files
     assert sentinel_market.resume("stopped", out="continued").record.end == whole.end
 
@@ -417,7 +529,7 @@ def test_muon_is_in_the_plan_the_card_and_a_continued_run(sentinel: CommandLine)
     assert "Muon" in sentinel(*TUNE, *swarm, "--optimizer", "muon", "--out", "model").output
     assert "| optimizer | muon |" in Path("model/README.md").read_text()
     earlier = tune.read_checkpoint("model", load_settings(), best=False)
-    assert tune.plan_continuation(earlier, {"steps": 6}, load_settings()).spec.training.optimizer == "muon"
+    assert tune.plan_continuation(earlier, {"steps": 6}).spec.training.optimizer == "muon"
 
 
 def test_a_raw_job_without_validation_data_trains_and_answers_in_its_format(sentinel: CommandLine) -> None:
@@ -465,22 +577,21 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
     monkeypatch.setattr(loop.LocalRun, "_train_step", diverge_in_step_4)
     Path("job.toml").write_text("eval_steps = 2")
     assert "step 4" in sentinel(*TUNE, "--config", "job.toml", "--out", "model", code=DivergedError.exit_code).output
+    assert "NaN or Inf in step 4" in Path("model", "README.md").read_text()
     assert read_record(Path("model")).steps == 3
     assert read_record(Path("model", BEST_FOLDER)).steps == 2
     assert find_changes(Path("model")) == []
-    assert not list(Path("home/runs").glob("*/checkpoint"))
+    assert not Path("model/run-state").exists()
 
 
-def test_a_resumed_run_warns_of_another_compute_class_and_of_a_damaged_state(caplog: pytest.LogCaptureFixture) -> None:
-    planned = plan()
-    abandon(planned, steps=2)
-    other_class = replace(planned.spec.compute_class, id="f" * 64)
-    with start(replace(planned, spec=replace(planned.spec, compute_class=other_class))):
-        (path,) = Path("home/runs").glob("*/checkpoint/state.json")
-    path.write_text("damaged")
-    with start(planned) as run:
-        assert run.steps == 0
-    assert [record.name for record in caplog.records].count(loop.__name__) == 2
+def test_a_resumed_run_keeps_its_threads_and_warns_of_other_bits() -> None:
+    with class_settings(1):
+        planned = plan()
+        abandon(planned, steps=2)
+    with class_settings(2):
+        assert plan().spec == planned.spec
+    assert "another compute class" in plan(compile=True).warnings[-2]
+    assert "microbatches of 1" in plan(microbatch_size=2).warnings[-2]
 
 
 def test_the_callers_code_runs_without_deterministic_mode() -> None:

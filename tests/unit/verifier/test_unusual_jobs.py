@@ -91,7 +91,7 @@ def post_unusual_job(random: Random, models: list[ModelSection], directory: Path
         settings["activation_bits"] = random.choice([None, 8, 4])
     elif local_steps == 1 and random.random() < 0.3:
         model = models[0]
-        settings |= {"objective": "dpo", "objective_args": {"beta": random.choice([0.001, 10.0])}, "corpus": pairs()}
+        settings |= {"objective": "dpo", "beta": random.choice([0.001, 10.0]), "corpus": pairs()}
     layouts = [StageLayout(model, stage, stages, get_parameter_specs(model, stage, stages)) for stage in range(stages)]
     return ScriptedJob(
         model,

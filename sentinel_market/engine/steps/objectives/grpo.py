@@ -72,7 +72,8 @@ class Grpo(TrainingObjective):
         # The importance ratio has the value 1, and the gradient of `log_probs`.
         ratio = (log_probs - log_probs.detach()).exp()
         if config.loss_type == "grpo":
-            ratio = ratio / (microbatch.targets != IGNORED).sum(dim=1)[rows].float().to(model.device)
+            lengths = (microbatch.targets != IGNORED).sum(dim=1)
+            ratio = ratio / lengths[rows].float().to(model.device)
         if reference_log_probs is None:
             return -advantages * ratio
 
@@ -80,13 +81,15 @@ class Grpo(TrainingObjective):
         # gradient unbiased, like TRL's default `use_bias_correction_kl` (https://arxiv.org/abs/2512.02556).
         difference = reference_log_probs - log_probs
         kl = difference.exp() - difference - 1
-        return (config.objective_args["beta"] * kl - advantages) * ratio
+        assert config.beta is not None
+        return (config.beta * kl - advantages) * ratio
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
         assert spec.training.sampling is not None
         max_length = spec.model.seq_len - spec.training.sampling.max_tokens
         for part in (corpus.train, corpus.validation):
-            if (part.tokens < 0).any() or (part.targets[:, max_length:] != IGNORED).any():
+            is_packed = (part.tokens < 0).any()
+            if is_packed or (part.targets[:, max_length:] != IGNORED).any():
                 return f"is not prompts of at most {max_length} tokens"
         return ""
 
@@ -155,11 +158,17 @@ def compute_advantages(rewards: Sequence[float | None], group_size: int, scale: 
     for start in range(0, len(rewards), group_size):
         group = rewards[start : start + group_size]
         scored = [reward for reward in group if reward is not None]
-        count, total = len(scored), math.fsum(scored)
+        count = len(scored)
+        total = math.fsum(scored)
         # These are `count` times the distances from the mean. Without a division, equal rewards give exactly 0.
         distances = [0.0 if reward is None else count * reward - total for reward in group]
-        deviation = math.sqrt(math.fsum(distance * distance for distance in distances) / max(1, count - 1))
-        divisor = deviation + _EPSILON * max(1, count) if scale == "group" else batch_scale * max(1, count)
+        sum_of_squares = math.fsum(distance * distance for distance in distances)
+        deviation = math.sqrt(sum_of_squares / max(1, count - 1))
+        # The divisor has the factor `count` too, so that factor cancels.
+        if scale == "group":
+            divisor = deviation + _EPSILON * max(1, count)
+        else:
+            divisor = batch_scale * max(1, count)
         advantages += [distance / divisor for distance in distances]
     return advantages
 
@@ -170,21 +179,26 @@ def _unmasked_advantages(prompts: Prompts, completions: Completions, config: Tra
     assert sampling is not None
     advantages = compute_advantages(completions.rewards(sampling), sampling.group_size, config.scale_rewards)
     keeps_all = not config.mask_truncated_completions or prompts.index == QUALIFYING_INDEX
-    rows = enumerate(completions.rows())
-    return {row: advantages[row] for row, tokens in rows if keeps_all or tokens[-1] in sampling.stop_tokens}
+    unmasked = {}
+    for row, tokens in enumerate(completions.rows()):
+        if keeps_all or tokens[-1] in sampling.stop_tokens:
+            unmasked[row] = advantages[row]
+    return unmasked
 
 
 def make_policy_batch(prompts: Prompts, completions: Completions, config: TrainingConfig) -> Batch:
     """Return the microbatches of prompts with their completions. Those that can have no gradient are left out."""
     assert config.sampling is not None
     group_size = config.sampling.group_size
-    prompt_ids, completion_ids = repeat_each(prompts.rows(), group_size), completions.rows()
+    prompt_ids = repeat_each(prompts.rows(), group_size)
+    completion_ids = completions.rows()
     target_ids = unpad_rows(completions.tokens.masked_fill(completions.probabilities == GIVEN, IGNORED))
     advantages = _unmasked_advantages(prompts, completions, config)
     learned = [row for row, advantage in advantages.items() if advantage or config.uses_reference_model]
     microbatches = []
     for start in range(0, len(learned), config.microbatch_size):
         rows = learned[start : start + config.microbatch_size]
+        # Each position predicts the next token, so the first target is at the last token of the prompt.
         tokens = pad_rows([prompt_ids[row] + completion_ids[row][:-1] for row in rows], 0)
         targets = pad_rows([[IGNORED] * (len(prompt_ids[row]) - 1) + target_ids[row] for row in rows], IGNORED)
         row_advantages = torch.tensor([advantages[row] for row in rows])

@@ -129,5 +129,5 @@ def test_one_set_of_graphs_serves_every_training_pass(tmp_path: Path) -> None:
     assert find_differences(compiled, run_pass(StreamedStage(model, group_size=1, layer_runner=runner))) == []
     for length in (9, 23, 32, 64):
         run_pass(checkpointed, length=length)
-    run_pass(checkpointed, objective="dpo", objective_args={"beta": 0.1})
+    run_pass(checkpointed, objective="dpo", beta=0.1)
     assert counters["stats"]["unique_graphs"] == num_graphs

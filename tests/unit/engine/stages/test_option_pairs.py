@@ -98,7 +98,7 @@ def test_a_job_that_is_accepted_trains(
     if is_portable:
         settings["precision"] = "fp32"
     if settings["has_reference_adapter"]:
-        settings["objective_args"] = {"beta": 0.1}
+        settings["beta"] = 0.1
     job = make_tiny_job(model, portable=is_portable, eval_sequences=1, **settings)
     on_cpu = job.run_step("cpu")
     assert on_cpu["first moment"].any()

@@ -111,6 +111,15 @@ def test_the_outer_optimizer_is_nesterov_momentum_and_the_last_round_has_no_look
     assert torch.equal(last.weights, state.weights - change.dequantize())
 
 
+def test_one_replica_of_muon_has_no_outer_momentum(lora: ModelSection) -> None:
+    model = StageModel(lora)
+    before = replace(Checkpoint.initial(model, 0), first_moment=torch.ones(model.size))
+    change = quantize_gradient(torch.randn(model.size), 32)
+    after = apply_merged(model, before, change, config=replace(LOCAL, optimizer="muon"), steps=range(2, 4))
+    assert torch.equal(after.weights, before.weights - change.dequantize())
+    assert not after.first_moment.any()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("portable", [False, True])
 def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bool) -> None:

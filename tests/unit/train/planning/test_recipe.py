@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from transformers import get_linear_schedule_with_warmup
 
 import sentinel_market
 from sentinel_market.engine.config.training import TrainingConfig
@@ -78,9 +80,9 @@ def rates(planned: LocalPlan) -> list[float]:
 
 
 def train(planned: LocalPlan, folder: str, *, updates: int = 100) -> Checkpoint:
-    with closing(LocalRun(planned, Path(f"{folder}-run"))) as run:
+    with closing(LocalRun(planned, Path(folder))) as run:
         list(islice(run.train(), updates + 1))
-        record = run.write_result(Path(folder))
+        record = run.write_result()
     return read_checkpoints(Path(folder), record.spec, record.checkpoint)[0]
 
 
@@ -186,13 +188,57 @@ def test_the_code_of_the_model_card_fits_a_short_context(monkeypatch: pytest.Mon
     assert "| objective | pretraining |" in Path("README.md").read_text()
 
 
+@pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (10, 0), (20, 4)])
+def test_a_linear_decay_to_zero_is_that_of_transformers(steps: int, warmup: int) -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.01)
+    scheduler = get_linear_schedule_with_warmup(optimizer, warmup, steps)
+    expected = []
+    for _ in range(steps):
+        expected += scheduler.get_last_lr()
+        optimizer.step()
+        scheduler.step()
+
+    ours = rates(plan_first(steps=steps, warmup_steps=warmup, schedule="linear", min_learning_rate=0))
+    assert ours[warmup:] == pytest.approx(expected[warmup:])
+    # Our warm-up is one step ahead, because it has no step at a rate of 0.
+    assert ours[:warmup] == pytest.approx(expected[1 : warmup + 1])
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "replicas", "later_replicas"), [("muon", 1, 1), ("muon", 2, 2), ("muon", 2, 1), ("adamw", 1, 1)]
+)
+def test_continuing_at_a_tiny_rate_leaves_the_model_as_it_is(
+    optimizer: str, replicas: int, later_replicas: int
+) -> None:
+    first = train(plan_first(steps=8, optimizer=optimizer, replicas=replicas, local_steps=2), "first")
+    second = train(plan_from("first", steps=8, learning_rate=1e-9, replicas=later_replicas), "second")
+    assert (second.weights - first.weights).abs().max() < 1e-6
+
+
+def test_only_a_new_rate_clears_the_outer_momentum() -> None:
+    first = plan_first(steps=40, schedule="wsd", replicas=2, local_steps=2)
+
+    def clears(earlier: LocalPlan, done: int, **changes: Any) -> bool:
+        return plan_after(earlier, done, **changes).spec.start.clears_momentum
+
+    assert not clears(first, 36)
+    assert not clears(first, 36, steps=8)
+    assert not clears(first, 8, steps=80, learning_rate=0.01)
+    assert clears(first, 40, steps=8, learning_rate=0.01)
+    assert clears(first, 8, warmup_steps=10**6)
+
+    second = plan_after(first, 8, learning_rate=1e-4)
+    assert clears(second, 0)
+    assert not clears(second, 4)
+
+
 def test_wsd_holds_the_peak_and_decays_linearly() -> None:
     assert rates(plan_first(steps=15, schedule="wsd")) == [0.005, *[0.01] * 11, 0.007, 0.004, 0.001]
     assert rates(plan_first(steps=5, schedule="wsd", decay_steps=2)) == [0.005, 0.01, 0.01, 0.0055, 0.001]
     assert rates(plan_first(steps=5, schedule="constant")) == [0.005, *[0.01] * 4]
 
 
-@pytest.mark.parametrize("schedule", ["cosine", "constant", "wsd"])
+@pytest.mark.parametrize("schedule", ["cosine", "linear", "constant", "wsd"])
 def test_any_spec_has_rates_up_to_its_peak(schedule: Any) -> None:
     counts = dict.fromkeys(("steps", "decay_steps", "replicas"), (1, 2, 256))
     counts |= dict.fromkeys(("warmup_steps", "steps_before", "earliest_decay"), (0, 1, 2**40))
@@ -202,7 +248,7 @@ def test_any_spec_has_rates_up_to_its_peak(schedule: Any) -> None:
         assert all(0 <= config.learning_rate_at(position) <= 1 for position in (0, 1, 255, 999))
 
 
-@pytest.mark.parametrize("schedule", ["cosine", "constant", "wsd"])
+@pytest.mark.parametrize("schedule", ["cosine", "linear", "constant", "wsd"])
 def test_a_stopped_run_keeps_its_rates(schedule: str) -> None:
     first = plan_first(steps=20, schedule=schedule)
     for done in (1, 9, 18):

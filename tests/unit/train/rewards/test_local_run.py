@@ -71,14 +71,14 @@ def test_a_run_resumes_with_the_last_evaluation_if_that_has_failed(sentinel: Com
     write_function(5)
     assert "same command" in sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=2).output
     write_function(4)  # The evaluation, and the answers before and after.
-    sentinel(*TUNE, "--reward", "r.py:f", "--out", "second")
-    assert [point.steps for point in read_record(Path("second")).validation] == [0, 1, 2]
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "first")
+    assert [point.steps for point in read_record(Path("first")).validation] == [0, 1, 2]
 
 
 def test_a_resumed_run_keeps_its_wave_size(sentinel: CommandLine) -> None:
     write_function(4)
     sentinel(*TUNE, "--reward", "r.py:f", "--wave-size", "1", "--out", "first", code=2)
-    assert "waves of up to 1." in sentinel(*TUNE, "--reward", "r.py:f", "--dry-run").output
+    assert "waves of up to 1." in sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", "--dry-run").output
 
 
 def test_the_answers_are_saved_if_a_metric_fails(sentinel: CommandLine) -> None:
@@ -134,8 +134,8 @@ def test_rollouts_survive_a_resume_and_not_a_new_start(sentinel: CommandLine) ->
     write_function(4)
     sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=2)
     write_function(99)
-    sentinel(*TUNE, "--reward", "r.py:f", "--out", "resumed")
-    assert {path.name for path in Path("resumed/rollouts").iterdir()} == {"step-1.jsonl", "step-2.jsonl"}
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "first")
+    assert {path.name for path in Path("first/rollouts").iterdir()} == {"step-1.jsonl", "step-2.jsonl"}
     write_function(4, "KeyError")
     sentinel(*TUNE, "--reward", "r.py:f", "--out", "again", code=2)
     assert {path.name for path in Path("again/rollouts").iterdir()} == {"step-1.jsonl"}
@@ -147,7 +147,7 @@ def test_beta_is_a_keyword_and_its_reference_is_the_starting_adapter() -> None:
     tune(out="first")
     tune(out="second", adapter="first", beta=0.04)
     spec = sentinel_market.resume("second", steps=1, beta=0.1).record.spec
-    assert spec.training.objective_args == {"beta": 0.1}
+    assert spec.training.beta == 0.1
     assert read_corpus(spec, RunStore(load_settings().data_dir).read(spec.data.digest)).reference_adapter is not None
     with pytest.raises(ConfigError, match="beta"):
         sentinel_market.resume("second", steps=1, beta=0)
