@@ -45,7 +45,10 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
             jobs = [context.reader.market.get_job(job_id) for job_id in coordinator.get_reported_jobs()]
         else:
             jobs = [get_job(context.reader, number)]
-        cases = [(job, entry) for job in jobs for entry in read_cases(context.reader, coordinator, job)]
+        cases = []
+        for job in jobs:
+            for entry in read_cases(context.reader, coordinator, job):
+                cases.append((job, entry))
     context.print_result(*format_cases(cases, when_empty="There are no cases."))
 
 

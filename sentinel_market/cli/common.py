@@ -145,7 +145,8 @@ class CommandContext:
 
     def _make_operator_context(self) -> CommandContext:
         """Return a context whose home is the network's folder. This may create the folder's password file."""
-        folder, operator = self._network_folder, CommandContext(as_json=self.as_json)
+        folder = self._network_folder
+        operator = CommandContext(as_json=self.as_json)
         operator.settings = replace(self.settings, home=folder.path, password=folder.choose_password(self.settings))
         return operator
 
@@ -169,7 +170,8 @@ class CommandContext:
         """Print `data` with --json, and otherwise `text`. A dry run prints its transaction instead."""
         if self.dry_run:
             (planned,) = self.plan.transactions
-            data, text = {"dry_run": True, "transaction": planned.to_json()}, f"Nothing is sent. {planned.describe()}"
+            data = {"dry_run": True, "transaction": planned.to_json()}
+            text = f"Nothing is sent. {planned.describe()}"
         click.echo(json.dumps(to_json(data), indent=2) if self.as_json else text)
 
     def print_note(self, text: str) -> None:

@@ -120,7 +120,8 @@ def coordinator(
         max_unaccepted_bytes=16 * max_unaccepted_gb * GB,
         max_blob_bytes=max_blob_gb * GB,
     )
-    gateway = GatewaySettings(faucet_key_file=faucet_key_file if faucet_key_file.exists() else None, **gateway_flags)
+    existing_key_file = faucet_key_file if faucet_key_file.exists() else None
+    gateway = GatewaySettings(faucet_key_file=existing_key_file, **gateway_flags)
     server = CoordinatorServer(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory
     click.echo(f"The coordinator listens on port {server.port} of {host}, and keeps its blobs in {place}.")

@@ -88,7 +88,8 @@ def _describe_error(error: BaseException) -> dict[str, Any]:
 
     error_type = type(error).__name__
     if isinstance(error, OSError):  # An error that names a file counts as the user's mistake.
-        return {"type": error_type, "message": describe_os_error(error), "exit_code": 2 if error.filename else 1}
+        exit_code = 2 if error.filename else 1
+        return {"type": error_type, "message": describe_os_error(error), "exit_code": exit_code}
     if isinstance(error, ModuleNotFoundError):
         package = (error.name or "").partition(".")[0]
         if package in EXTRAS:

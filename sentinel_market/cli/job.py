@@ -53,9 +53,8 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
     """List jobs, newest first."""
     if pools:
         newest = context.reader.pools.list_newest_pools(limit)
-        context.print_result(
-            list(map(pool_json, newest)), format_pools(context, newest) if newest else "There are no pools yet."
-        )
+        text = format_pools(context, newest) if newest else "There are no pools yet."
+        context.print_result([pool_json(pool) for pool in newest], text)
         return
     jobs = list_newest_jobs(context.reader, limit)
     states = {job.id: _read_state(context, job) for job in jobs}
@@ -71,10 +70,8 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
         for job in jobs
     ]
     header = ("JOB", "STATE", "STEPS", "WORKERS", "BUDGET", "SUBMITTER")
-    context.print_result(
-        [_job_json(job, states[job.id]) for job in jobs],
-        format_table(header, rows) if rows else "There are no jobs yet.",
-    )
+    text = format_table(header, rows) if rows else "There are no jobs yet."
+    context.print_result([_job_json(job, states[job.id]) for job in jobs], text)
 
 
 @subcommand(job_group, "show", example="sentinel job show 1")
@@ -86,16 +83,19 @@ def show(context: CommandContext, number: int) -> None:
     state = _read_state(context, job)
     compute_class = None if spec is None else spec.compute_class
     terms = job.terms
+    classes = "unknown, because the job file is not available" if spec is None else spec.describe_classes()
+    prices = [show_amount(price) for price in sorted({terms.opening_price, terms.highest_price})]
+    fee_state = "paid" if job.is_accepted else "due"
     fields = {
         "job": f"{number}, {state}",
         "id": job.id,
         "submitter": context.display_name(job.submitter),
         "steps": f"{job.recorded_steps} of {terms.steps}, in {job.rounds} records",
-        "compute class": "unknown, because the job file is not available" if spec is None else spec.describe_classes(),
+        "compute class": classes,
         "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
         "workers": _names(context, terms.allowed_workers) or "anybody",
-        "price": " to ".join(map(show_amount, sorted({terms.opening_price, terms.highest_price}))) + " for a step",
-        "fees": f"{show_amount(acceptance_fees(terms))}, {'paid' if job.is_accepted else 'due'} at the acceptance",
+        "price": " to ".join(prices) + " for a step",
+        "fees": f"{show_amount(acceptance_fees(terms))}, {fee_state} at the acceptance",
         "stake": f"{show_amount(terms.stake)} for a slot, of which {show_amount(terms.deposit)} is the deposit",
         "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",
@@ -145,7 +145,10 @@ def watch(
     from sentinel_market.train.terminal import ProgressPrinter
 
     previous = None
-    client = Client(key, context.settings, answer_from=answer_from) if answer_from else unlocked_client(context, key)
+    if answer_from:
+        client = Client(key, context.settings, answer_from=answer_from)
+    else:
+        client = unlocked_client(context, key)
     with client, ProgressPrinter(open_terminal(context)) as printer:
         for progress in client.job(number).follow(**code):
             if not context.as_json:
@@ -208,7 +211,10 @@ def close(context: CommandContext, number: int, key: str) -> None:
     identity = context.keystore.get(key or choose_submitter(context.keystore))
     pool = context.reader.pools.find_pool(job)
     if pool and pool.organizer != identity.account:
-        text = describe_pool(pool) if job.is_closed else close_if_stalled(context.cold_client(identity.name), pool)
+        if job.is_closed:
+            text = describe_pool(pool)
+        else:
+            text = close_if_stalled(context.cold_client(identity.name), pool)
     else:
         require_poster(context.reader, job, identity)
         closed = close_and_refund(context.cold_client(identity.name), job)

@@ -37,7 +37,8 @@ def list_keys(context: CommandContext) -> None:
     identities = context.keystore.identities()
     rows = [(identity.name, identity.account, identity.hot) for identity in identities]
     nothing = f"There are no keys in {context.keystore.directory}."
-    context.print_result(identities, format_table(("NAME", "ACCOUNT", "HOT KEY"), rows) if rows else nothing)
+    text = format_table(("NAME", "ACCOUNT", "HOT KEY"), rows) if rows else nothing
+    context.print_result(identities, text)
 
 
 @subcommand(key, "rotate", example="sentinel key rotate alice")

@@ -149,7 +149,11 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     require_chart_library()
     # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
-    given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
+    given = {}
+    for name, value in options.items():
+        is_unset = value is None or value is False or value == ()
+        if not is_unset:
+            given[name] = value
     given = normalize_options(given, context.settings, is_shared=share is not None)
     is_temporary = given.get("chain") == "hardhat"
     if service and is_temporary:
@@ -171,7 +175,10 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     with suppress(KeyboardInterrupt), interruptible(), run_network(context.settings, share, given) as running:
         _print_ready(context, os.getpid())
         running.run_forever()
-    context.print_note(_DELETED_TEXT if is_temporary else "The network is down. The same command brings it back.")
+    if is_temporary:
+        context.print_note(_DELETED_TEXT)
+    else:
+        context.print_note("The network is down. The same command brings it back.")
 
 
 def _print_ready(context: CommandContext, pid: int) -> None:
@@ -200,7 +207,8 @@ def _print_ready(context: CommandContext, pid: int) -> None:
         f"  To train a model:     sentinel tune MODEL DATA --network {line}\n\n"
         "Admit a verifier with `sentinel network admit ADDRESS`.\n"
     )
-    options, public_port = folder.read_options(), urlsplit(url).port or 443
+    options = folder.read_options()
+    public_port = urlsplit(url).port or 443
     if options is not None and options.port != public_port:
         text += f"To let them in, forward port {public_port} to {options.port} on this machine.\n"
     if folder.temporary_file.exists():
@@ -248,7 +256,8 @@ def status(context: CommandContext) -> None:
     block = chain.block_number()
     jobs = chain.market.job_count()
     join_line = find_join_line(context.settings, context.network)
-    owner, pending_owner = chain.registry.owner(), chain.registry.pending_owner()
+    owner = chain.registry.owner()
+    pending_owner = chain.registry.pending_owner()
     admitted = chain.registry.list_verifiers()
     slashing_classes = list(context.network.slashing_classes)
     if context.network.test_token:

@@ -103,7 +103,11 @@ def reports(context: CommandContext, key: str | None) -> None:
     refusal = f"{identity.name} is neither the network's owner nor an admitted verifier; name one of them with --key"
     with explain_refusal(refusal), connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
-        cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.needs_review]
+        cases = []
+        for job in jobs:
+            for case in read_cases(chain, coordinator, job):
+                if case.needs_review:
+                    cases.append((job, case))
         audits = {verifier: totals.model_dump() for verifier, totals in coordinator.get_audit_totals().items()}
     rows = [(verifier, *totals.values()) for verifier, totals in audits.items()]
     table = format_table(("Verifier", "Owed audits", "Proven", "Overdue"), rows)

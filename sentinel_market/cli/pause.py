@@ -49,7 +49,6 @@ def _show_programs(context: CommandContext, names: Sequence[str]) -> None:
     from sentinel_market.cli.membership.control import read_program
 
     programs = {name: read_program(context.settings, name) for name in names}
-    context.print_result(
-        [{"name": name, "state": program.state} for name, program in programs.items()],
-        format_fields({name: describe_program(program) for name, program in programs.items()}),
-    )
+    states = [{"name": name, "state": program.state} for name, program in programs.items()]
+    descriptions = {name: describe_program(program) for name, program in programs.items()}
+    context.print_result(states, format_fields(descriptions))

@@ -41,7 +41,8 @@ def pledge(
     if amount is None:
         context.print_result(pool_json(review.pool) | facts, str(review))
         return
-    wanted, name = context.parse_amount(amount), key or choose_submitter(context.keystore)
+    wanted = context.parse_amount(amount)
+    name = key or choose_submitter(context.keystore)
     earlier = 0
     if context.keystore.has(name):
         earlier = chain.pools.get_pledge(number, context.keystore.get(name).account).amount
@@ -76,17 +77,12 @@ def refund(context: CommandContext, number: int, key: str) -> None:
 
 def format_pools(context: CommandContext, pools: list[Pool]) -> str:
     """Return a table of pools."""
-    rows = [
-        (
-            pool.number,
-            pool.state,
-            f"{show_amount(pool.pledged, unit=False)} of {show_amount(pool.target)}",
-            pool.num_backers,
-            pool.job.number if pool.job else "",
-            context.display_name(pool.organizer),
-        )
-        for pool in pools
-    ]
+    rows = []
+    for pool in pools:
+        funding = f"{show_amount(pool.pledged, unit=False)} of {show_amount(pool.target)}"
+        job_number = pool.job.number if pool.job else ""
+        organizer = context.display_name(pool.organizer)
+        rows.append((pool.number, pool.state, funding, pool.num_backers, job_number, organizer))
     return format_table(("POOL", "STATE", "PLEDGED", "BACKERS", "JOB", "ORGANIZER"), rows)
 
 

@@ -56,7 +56,8 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) 
 
 
 def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> None:
-    terminal, folder = open_terminal(context), choose_folder(quote, run.out)
+    terminal = open_terminal(context)
+    folder = choose_folder(quote, run.out)
     terminal.show_plan(quote, folder)
     if run.plan_only or not _ask_to_start(context, client, quote, run):
         context.print_result(_quote_json(quote), "Nothing was started and nothing was paid.")

@@ -57,7 +57,8 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
     if account.stake and sends_all:
         text += f"\n{show_amount(account.stake)} of stake is reserved by slots. `sentinel status` shows them."
     amounts = {"sent": base_units, "stake": account.stake, "unbonding": account.unbonding}
-    context.print_result({"recipient": recipient} | {key: str(value) for key, value in amounts.items()}, text)
+    amounts_json = {key: str(value) for key, value in amounts.items()}
+    context.print_result({"recipient": recipient} | amounts_json, text)
 
 
 def _describe_all(context: CommandContext, sender: str) -> str:

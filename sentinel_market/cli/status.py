@@ -65,7 +65,9 @@ def describe_status(status: AccountStatus, network: Network) -> _Fields:
 
 def status_to_json(status: AccountStatus) -> dict[str, Any]:
     """Return an account for `--json`. Amounts are decimal strings, and jobs are their numbers."""
-    identity, vault, program = status.identity, status.vault, status.program
+    identity = status.identity
+    vault = status.vault
+    program = status.program
     options = None if program is None else program.options
     return {
         "name": None if identity is None else identity.name,
@@ -125,7 +127,9 @@ def _describe_money(status: AccountStatus) -> _Fields:
         yield "Stake", f"{brief_amount(vault.stake)}, of which {brief_amount(vault.reserved_stake)} is reserved"
     for job, slot in status.slots:
         text = f"{brief_amount(job.terms.stake)} for slot {slot} of job {job.number}"
-        yield "Reserved", f"{text}; a drop can burn {show_amount(job.terms.deposit)}" if job.terms.deposit else text
+        if job.terms.deposit:
+            text += f"; a drop can burn {show_amount(job.terms.deposit)}"
+        yield "Reserved", text
     if vault.unbonding:
         yield "Unbonding", _describe_unbonding(status)
     if vault.hot_key is not None:
@@ -135,7 +139,8 @@ def _describe_money(status: AccountStatus) -> _Fields:
 def _describe_unbonding(status: AccountStatus) -> str:
     from sentinel_market.network.chain.reverts import format_chain_time
 
-    amount, ends_at = brief_amount(status.vault.unbonding), status.vault.unbonding_ends_at
+    amount = brief_amount(status.vault.unbonding)
+    ends_at = status.vault.unbonding_ends_at
     if status.time < ends_at:
         return f"{amount}, until {format_chain_time(ends_at)}"
     return f"{amount}, which `sentinel stake withdraw {_name(status)}` pays out now"

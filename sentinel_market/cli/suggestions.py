@@ -62,4 +62,5 @@ def suggest_option(flag: str, context: click.Context) -> str:
     similar = get_close_matches(flag, list(flags.values()), cutoff=0.8)
     if similar:
         return f"Did you mean {similar[0]}?"
-    return "--help-all lists the options." if isinstance(command, TrainCommand) else "--help lists the options."
+    help_flag = "--help-all" if isinstance(command, TrainCommand) else "--help"
+    return f"{help_flag} lists the options."

@@ -101,7 +101,8 @@ def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, ty
 
     With `--network`, this joins that network. Otherwise the run is local, unless a network is joined already.
     """
-    config, line = flags.pop("config"), flags["network"]
+    config = flags.pop("config")
+    line = flags["network"]
     if line is not None and flags["local"]:
         raise ConfigError("--network contradicts --local; remove one of them")
     if line is None and not _has_joined(context):

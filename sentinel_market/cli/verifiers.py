@@ -54,10 +54,12 @@ def _describe_verifier(account: str, listing: Listing | None) -> Iterator[tuple[
 
 
 def _verifier_json(account: str, listing: Listing | None) -> dict[str, Any]:
+    if listing is None:
+        return {"account": account, "name": "", "online": False, "hourly_price": None, "machine": None}
     return {
         "account": account,
-        "name": "" if listing is None else listing.name,
-        "online": listing is not None,
-        "hourly_price": None if listing is None else str(listing.hourly_price),
-        "machine": None if listing is None else listing.machine.model_dump(),
+        "name": listing.name,
+        "online": True,
+        "hourly_price": str(listing.hourly_price),
+        "machine": listing.machine.model_dump(),
     }

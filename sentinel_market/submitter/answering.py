@@ -225,7 +225,9 @@ class Answerer:
 
     def _read_prompts(self, exchange: ExchangeId) -> tuple[Prompts, int]:
         """Return the prompts of an exchange, and the number of episodes for each prompt. Raises MalformedError."""
-        spec, corpus, start = self._spec, self._corpus, exchange.validation_row
+        spec = self._spec
+        corpus = self._corpus
+        start = exchange.validation_row
         if start is None:
             batch = train_batch(spec, corpus, exchange.replica, exchange.cursor, position=exchange.position)
         elif start < min(len(corpus.validation), spec.training.eval_sequences):

@@ -121,7 +121,8 @@ class AnsweringFolder(JobStore):
             saved = _CODE.validate_json((self.folder / "code.json").read_bytes())
         except (OSError, ValueError):
             saved = {}  # `reload_code` then asks for the code.
-        graders, environment = reload_code(sampling, **saved | {name: value for name, value in code.items() if value})
+        given = {name: value for name, value in code.items() if value}
+        graders, environment = reload_code(sampling, **(saved | given))
         # The job file has the weights, so each score must keep its column.
         if [grader.reward.name for grader in graders] != [reward.name for reward in sampling.rewards]:
             raise ConfigError(

@@ -48,11 +48,17 @@ class PoolReview:
         ]
 
     def __str__(self) -> str:
-        pool, spec, proposal = self.pool, self.spec, self.proposal
-        model, training = spec.model, spec.training
+        pool = self.pool
+        spec = self.spec
+        proposal = self.proposal
+        model = spec.model
+        training = spec.training
         # The organizer's words are quoted and come first, so that they cannot pose as ours, or push ours out of sight.
         words = [proposal.title, *proposal.about.splitlines(), f"Data: {', '.join(proposal.sources) or 'not named'}"]
-        quoted = [f"> {line}" for text in words for line in wrap(escape_controls(text), _COLUMNS - 2)]
+        quoted = []
+        for text in words:
+            for line in wrap(escape_controls(text), _COLUMNS - 2):
+                quoted.append(f"> {line}")
         start = "its published weights" if model.is_pretrained else "scratch"
         if spec.start.checkpoint:
             start = "an earlier checkpoint"
@@ -64,9 +70,9 @@ class PoolReview:
             f"Verifiers: {', '.join(pool.terms.verifiers)}.",
             describe_pool(pool),
         ]
-        table = [f"{'':14}{'this job':>16}{'the network':>16}"] + [
-            f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}" for price in self.prices
-        ]
+        table = [f"{'':14}{'this job':>16}{'the network':>16}"]
+        for price in self.prices:
+            table.append(f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}")
         notes = [
             "The network's prices count only the computation, and an honest swarm pays two or three times that. "
             f"The fees of {show_amount(acceptance_fees(pool.terms))} are never refunded once the job is accepted.",
@@ -74,7 +80,9 @@ class PoolReview:
             *(f"WARNING: {warning}" for warning in self.warnings),
         ]
         parts = [[f"The organizer of pool {pool.number}, {pool.organizer}, says:", *quoted], map(_fill, facts), table]
-        return "\n\n".join("\n".join(lines) for lines in [*parts, map(_fill, notes)])
+        paragraphs = ["\n".join(lines) for lines in parts]
+        paragraphs.append("\n".join(_fill(note) for note in notes))
+        return "\n\n".join(paragraphs)
 
     def check_pledge(self, amount: int, *, earlier: int = 0) -> int:
         """Return how much of an amount the pool takes. Raises ConfigError if it takes nothing.
@@ -87,7 +95,9 @@ class PoolReview:
             raise ConfigError(f"pool {pool.number} takes no more pledges. {describe_pool(pool).rstrip('.')}")
         if self.spec.version != PROTOCOL_VERSION:
             raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
-        if amount == 0 or (amount < pool.missing and earlier + amount < pool.min_pledge):
+        fills_pool = amount >= pool.missing
+        reaches_minimum = earlier + amount >= pool.min_pledge
+        if amount == 0 or not (fills_pool or reaches_minimum):
             least = brief_amount(max(1, min(pool.min_pledge - earlier, pool.missing)), is_needed=True)
             raise ConfigError(f"{exact_amount(amount)} is too little for pool {pool.number}; pledge at least {least}")
         return min(amount, pool.missing)
@@ -95,7 +105,8 @@ class PoolReview:
 
 def review_pool(chain: ChainClient, number: int) -> PoolReview:
     """Read a pool, and compare its prices with the network's. Raises ConfigError if it is unknown or invalid."""
-    pool, network = chain.pools.get_pool(number), chain.network
+    pool = chain.pools.get_pool(number)
+    network = chain.network
     spec, proposal = chain.pools.read_proposal(pool)
     with connect_coordinator(chain) as coordinator:
         listings = coordinator.get_listings()

@@ -17,7 +17,10 @@ def describe_refund(job: Job) -> str:
     """Describe the refund of a closed job, or when and how it is due."""
     if job.refunded:
         return f"Job {job.number} is over, and the rest of its budget has returned."
-    when = "now" if job.has_ended else f"after its last record, or in {format_duration(job.ends_at - job.time)}"
+    if job.has_ended:
+        when = "now"
+    else:
+        when = f"after its last record, or in {format_duration(job.ends_at - job.time)}"
     return (
         f"Job {job.number} is closed. The rest of its budget can be refunded {when}: "
         f"run `sentinel job close {job.number}`."
@@ -26,7 +29,9 @@ def describe_refund(job: Job) -> str:
 
 def describe_pool(pool: Pool) -> str:
     """Describe the state of a pool, and what its backers can do now."""
-    name, job, refund = f"Pool {pool.number}", pool.job, f"`sentinel job refund {pool.number}`"
+    name = f"Pool {pool.number}"
+    job = pool.job
+    refund = f"`sentinel job refund {pool.number}`"
     if pool.state == "funding":
         return (
             f"{name} has {show_amount(pool.pledged)} of {show_amount(pool.target)} from "

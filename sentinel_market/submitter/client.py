@@ -399,7 +399,8 @@ class Client:
                 specs[saved.digest()] = saved
         earlier_id = quote.earlier_job.id if quote.earlier_job else None
         paid_jobs = submitter.find_funded_jobs(self.chain, self.identity.account)
-        job = next((job for job in paid_jobs if job.terms.job_file in specs and job.id != earlier_id), None)
+        matching_jobs = (job for job in paid_jobs if job.terms.job_file in specs and job.id != earlier_id)
+        job = next(matching_jobs, None)
         if job is None:
             return None
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.

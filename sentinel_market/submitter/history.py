@@ -150,7 +150,8 @@ class JobHistory:
                 # The chain is read after the page, so it knows every lease and record that the page speaks of.
                 self._read_chain()
                 self._read_page(page)
-                self._feed_id, self._feed_position = page.feed_id, page.position
+                self._feed_id = page.feed_id
+                self._feed_position = page.position
         except CoordinatorUnavailableError:
             self._read_chain()
             raise
@@ -281,7 +282,10 @@ class JobHistory:
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
         accused = {finding.accused for finding in self.findings}
-        failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
+        failed = {}
+        for lease_id, lease in self.leases.items():
+            if lease_id in accused or lease.slashed:
+                failed[lease_id] = lease.worker
         # A worker can give its audit key to a verifier, so an update counts as audited only with a threshold of proofs.
         provers = Counter(update.message for proof, update in self.proofs if proof.signature)
         audited = {
@@ -380,7 +384,8 @@ class JobHistory:
                 self._add_vote(verifier, vote)
 
     def _read_slashes(self) -> None:
-        if sum(lease.slashed for lease in self.leases.values()) != len(self._slashes):
+        num_slashed = sum(lease.slashed for lease in self.leases.values())
+        if num_slashed != len(self._slashes):
             self._slashes = self.chain.court.list_slashes(self.job)
             self._collect_cases()
 
@@ -525,5 +530,6 @@ def read_pages(
         yield page
         if not page.more or page.position <= position:
             return
-        feed_id, position = page.feed_id, page.position
+        feed_id = page.feed_id
+        position = page.position
     raise CoordinatorUnavailableError(f"the feed of job {job.number} does not end; try again later")

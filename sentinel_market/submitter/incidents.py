@@ -27,7 +27,8 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
     findings = first_findings(history)
     for finding in findings.values():
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
-        notes += [f"{step}: {line}" for line in describe_finding(finding, history.leases[finding.accused].worker)]
+        accused_account = history.leases[finding.accused].worker
+        notes += [f"{step}: {line}" for line in describe_finding(finding, accused_account)]
     for round_ in history.rounds:
         for lease in round_.record.dropped:
             drop = _describe_drop(history, round_.record, lease, findings.get(lease))

@@ -418,7 +418,8 @@ def raise_if_failed(
         return
     if job.lacks_verifiers:
         admitted = chain.registry.list_verifiers()
-        removed = " and ".join(short_address(account) for account in job.terms.verifiers if account not in admitted)
+        removed_accounts = [account for account in job.terms.verifiers if account not in admitted]
+        removed = " and ".join(map(short_address, removed_accounts))
         raise FatalError(
             f"{ended}, because the network's owner removed its verifier {removed}; to resume with another, run "
             f"`sentinel job continue {job.number}`"

@@ -24,7 +24,9 @@ _ROUNDS: Final = "Rounds and timeouts (on a network)"
 
 
 def _format_number(value: object) -> object:
-    return format(Decimal(repr(value)), "f") if type(value) in (int, float) else value
+    if type(value) in (int, float):
+        return format(Decimal(repr(value)), "f")  # This writes 1e-05 as 0.00001.
+    return value
 
 
 Amount = Annotated[
@@ -211,6 +213,11 @@ class Options(TrainOptions):
         self._check_pool()
         if self.compile:
             raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
+        if self.save_total_limit:
+            raise ConfigError(
+                f"--save-total-limit is {self.save_total_limit}, but a network keeps and bills every checkpoint of "
+                "--save-steps; use --save-total-limit 0, or --local"
+            )
         if self.bits == 32:
             raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
         if self.optimizer == "muon" and self.replicas == 1:

@@ -118,7 +118,8 @@ def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_s
 
 def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
     """Return a status line. If the verifiers stay away, it ends with the command that continues the job."""
-    job, contact_seconds = history.job, history.chain.network.contact_seconds
+    job = history.job
+    contact_seconds = history.chain.network.contact_seconds
     is_running = job.is_accepted and not job.is_closed
     planned_seconds = job.terms.steps * planned_step_seconds(history.spec) / history.spec.parallelism.replicas
     max_silence = max(CONTACT_PERIODS_TO_LEAVE * contact_seconds, _SILENCE_SHARE * planned_seconds)

@@ -106,7 +106,8 @@ def pull_result(
 
 
 def _record_number(history: JobHistory, record: int | None) -> int:
-    number, records = history.job.number, history.checkpoint_records
+    number = history.job.number
+    records = history.checkpoint_records
     if not records:
         raise ConfigError(f"job {number} has no checkpoint yet; `sentinel job watch {number}` shows how far it is")
     if record is not None and record not in records:
@@ -141,7 +142,8 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
 
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
     """Return the trainer's record of a receipt's checkpoint, still without files."""
-    metrics, steps = history.metrics_until(len(receipt.records)), receipt.records[-1].total_steps
+    metrics = history.metrics_until(len(receipt.records))
+    steps = receipt.records[-1].total_steps
     first_steps = next((record.total_steps for record in receipt.records if record.work), 0)
     # If the coordinator has lost messages, the known steps may begin late or end early.
     # A swarm has metrics only for the last step of each round.
@@ -174,7 +176,8 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
     pool = history.chain.pools.find_pool(history.job)
     if pool:
         rows["organized by"] = f"{pool.organizer}, in pool {pool.number}"
-        for pledge in sorted(history.chain.pools.list_pledges(pool.number), key=lambda pledge: -pledge.amount):
+        pledges = history.chain.pools.list_pledges(pool.number)
+        for pledge in sorted(pledges, key=lambda pledge: pledge.amount, reverse=True):
             rows[f"funded by {pledge.backer}"] = f"{100 * pledge.amount / pool.target:.2f} %"
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
@@ -236,7 +239,8 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[Blob]:
         CoordinatorUnavailableError: The coordinator is away, or lacks a blob.
         MalformedError: The records do not fit the job.
     """
-    spec, num_stages = history.spec, history.spec.parallelism.stages
+    spec = history.spec
+    num_stages = history.spec.parallelism.stages
     require_valid_architecture(spec.model)
     source = CheckpointSource(history.coordinator, history.job.id, spec)
     checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
@@ -258,7 +262,8 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[Blob]:
 def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:
     """Return the completions of a step, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
     require_valid_architecture(history.spec.model)
-    layout, config = _Layout(history.spec, 0), training_config(history.spec)
+    layout = _Layout(history.spec, 0)
+    config = training_config(history.spec)
     blob = history.coordinator.get_blob(history.job.id, update.blob, max_bytes=max_update_bytes(layout, config))
     if blob is None:
         raise _missing(history, "an update")

@@ -91,14 +91,24 @@ def read_recorded_metrics(round_: RecordedRound, stated: StatedMetrics) -> dict[
     replicas = [read_metrics(replica, round_.cursors(replica), stated) for replica in round_.plan.replicas]
     if len(round_.plan.cursors) == 1:
         return replicas[0] if replicas else {}
-    merged = [metrics for updates in replicas for metrics in updates.values()]
-    return {round_.record.total_steps - 1: average_metrics(merged)} if merged else {}
+    merged: list[StepMetrics] = []
+    for updates in replicas:
+        merged.extend(updates.values())
+    if not merged:
+        return {}
+    last_step = round_.record.total_steps - 1
+    return {last_step: average_metrics(merged)}
 
 
 def read_metrics(replica: ReplicaPlan, cursors: range, stated: StatedMetrics) -> dict[int, StepMetrics]:
     """Return the known metrics of a replica's updates, by cursor."""
-    joined = {cursor: _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)) for cursor in cursors}
-    return {cursor: metrics for cursor, metrics in joined.items() if metrics}
+    known = {}
+    for cursor in cursors:
+        stages = stated.get((replica.run, cursor), {})
+        metrics = _join_stages(stages, len(replica.members))
+        if metrics:
+            known[cursor] = metrics
+    return known
 
 
 def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:
@@ -115,9 +125,22 @@ def describe_steps(updates: Collection[StepId], spec: JobSpec) -> str:
     """Return words such as "steps 2-5, 8" for some updates. An update of local steps is named by its first step."""
     ranges: list[range] = []
     for number in sorted(number_step(spec, *update) for update in updates):
-        start = ranges.pop().start if ranges and ranges[-1].stop == number else number
-        ranges.append(range(start, number + 1))
-    words = [f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in ranges[:_MAX_LISTED_RANGES]]
-    more = f" and others, {len(updates)} in all" if len(ranges) > _MAX_LISTED_RANGES else ""
+        if ranges and ranges[-1].stop == number:
+            ranges[-1] = range(ranges[-1].start, number + 1)
+        else:
+            ranges.append(range(number, number + 1))
+
+    words = []
+    for span in ranges[:_MAX_LISTED_RANGES]:
+        if len(span) == 1:
+            words.append(str(span[0]))
+        else:
+            words.append(f"{span[0]}-{span[-1]}")
+    listed = ", ".join(words)
+    if len(ranges) > _MAX_LISTED_RANGES:
+        listed += f" and others, {len(updates)} in all"
+
     noun = "update" if spec.training.has_local_steps else "step"
-    return f"{noun}{'' if len(updates) == 1 else 's'} {', '.join(words)}{more}"
+    if len(updates) != 1:
+        noun += "s"
+    return f"{noun} {listed}"

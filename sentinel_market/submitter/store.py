@@ -55,7 +55,10 @@ class JobStore(RunStore):
 
     def find_specs(self, fingerprint: str) -> list[JobSpec]:
         """Return the job files that were saved for a request. Damaged and outdated ones are left out."""
-        job_files = (self.read(path.name.split(".")[1]) for path in self.folder.glob(f"{fingerprint}.*.request"))
+        job_files = []
+        for path in self.folder.glob(f"{fingerprint}.*.request"):
+            digest = path.name.split(".")[1]
+            job_files.append(self.read(digest))
         specs = []
         for job_file in filter(None, job_files):
             with suppress(SpecError):

@@ -80,7 +80,8 @@ def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
     The sources are empty if the job shares no tokenizer. If the organizer has uploaded none, the folder gets only the
     model's configuration. Its files are never replaced, so a backer can put in a tokenizer of its own.
     """
-    section, model = history.spec.tokenizer, history.spec.model
+    section = history.spec.tokenizer
+    model = history.spec.model
     if section is None:
         return RunSources()
     try:

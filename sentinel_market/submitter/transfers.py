@@ -126,7 +126,8 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
         The `start` section of the new job file, and the blobs of a rebuilt checkpoint with the manifest last. A stored
         checkpoint is not downloaded. After a job without a recorded step, the new job starts where that job did.
     """
-    spec, job = history.spec, history.job
+    spec = history.spec
+    job = history.job
     source = CheckpointSource(history.coordinator, job.id, spec)
     trained = [record for record in reversed(history.records) if record.total_steps]
     stored = next((record for record in trained if source.is_stored(record.checkpoint)), None)
@@ -153,7 +154,8 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
 
 def fetch_adapter(history: JobHistory) -> Adapter:
     """Download the adapter of a job's newest checkpoint. Raises ConfigError if it has none."""
-    job, model = history.job, history.spec.model
+    job = history.job
+    model = history.spec.model
     if not model.is_lora:
         raise ConfigError(f"job {job.number} trains all weights, and has no adapter; pass its result as the model")
     if not job.recorded_steps or not history.checkpoint_records:

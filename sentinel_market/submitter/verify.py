@@ -43,7 +43,8 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     problems = find_changes(folder)
     if problems:
         return ResultCheck(problems=tuple(problems))
-    run, receipt = read_record(folder), read_receipt(folder)
+    run = read_record(folder)
+    receipt = read_receipt(folder)
     matches = f"All {len(run.files)} files match {RECORD_FILE}."
     if receipt is None:
         return ResultCheck(
@@ -124,6 +125,7 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     leases = [chain.market.get_lease(job.id, worker) for worker in count_steps_by_lease(receipt.records)]
     if list_signers(leases) != receipt.signers:
         differences.append("the job on the chain has other workers")
-    if any(lease.id in receipt.convicted and not is_convicted(lease, receipt.threshold) for lease in leases):
+    listed_as_convicted = [lease for lease in leases if lease.id in receipt.convicted]
+    if not all(is_convicted(lease, receipt.threshold) for lease in listed_as_convicted):
         differences.append("the job on the chain has other convicted workers")
     return differences

@@ -55,7 +55,8 @@ def describe_classes(
         count = len([listing for listing in verifiers if compute_class in listing.machine.classes])
         text = f"{compute_class}: {format_speed(flops)}. {count} of {len(verifiers)} verifiers online serve it"
         if role == "worker" and count:
-            text += ", and a false step is " + ("slashed" if network.slashes_in(compute_class) else "not slashed")
+            outcome = "slashed" if network.slashes_in(compute_class) else "not slashed"
+            text += f", and a false step is {outcome}"
         elif role == "worker" and verifiers:
             text += ", so it gets no jobs now"
         fields.append(("Class", f"{text}."))
@@ -74,5 +75,6 @@ def require_served_class(offered: OfferedClasses, verifiers: Sequence[Listing], 
         reason = "their portable class has other library versions"
         way_out = "install the network's version with the `pip install` line on its web page"
     else:
-        reason, way_out = "none serves the portable class", "ask the operator for a verifier that does"
+        reason = "none serves the portable class"
+        way_out = "ask the operator for a verifier that does"
     raise ConfigError(f"no verifier that is online can audit --device {device} ({reason}); {way_out}")

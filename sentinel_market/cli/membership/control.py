@@ -61,7 +61,9 @@ def read_program(settings: Settings, name: str) -> Program:
 
 def has_joined(settings: Settings, name: str) -> bool:
     """Return whether an identity has joined or run before."""
-    return _options_path(settings, name).exists() or any(consent.name == name for consent in read_consents(settings))
+    if _options_path(settings, name).exists():
+        return True
+    return any(consent.name == name for consent in read_consents(settings))
 
 
 def select_programs(settings: Settings, name: str | None) -> list[str]:

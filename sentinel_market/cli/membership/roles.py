@@ -90,12 +90,14 @@ class RoleOptions:
 
     def describe(self) -> dict[str, str]:
         """Return the name, the hours and the bandwidth limit under their headings, if they are set."""
-        fields = {
-            "Name": self.display_name,
-            "Hours": f"{'; '.join(self.hours)}, local time" if self.hours else "",
-            "Bandwidth": f"{self.max_mbps:,} Mbit/s in each direction" if self.max_mbps else "",
-        }
-        return {heading: text for heading, text in fields.items() if text}
+        fields = {}
+        if self.display_name:
+            fields["Name"] = self.display_name
+        if self.hours:
+            fields["Hours"] = f"{'; '.join(self.hours)}, local time"
+        if self.max_mbps:
+            fields["Bandwidth"] = f"{self.max_mbps:,} Mbit/s in each direction"
+        return fields
 
     def to_run_arguments(self, name: str) -> list[str]:
         """Return the arguments of `sentinel` that run this role with the identity `name`."""
@@ -127,9 +129,12 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
     max_disk_bytes = options.max_disk_gb * 10**9
     # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
     machine = measure_machine(participant, reuse=options.role == "verifier", max_disk_bytes=max_disk_bytes)
+    hourly_price = options.min_pay
+    if hourly_price is None:
+        hourly_price = usual_hourly_price(flops=machine.half_flops)
     return JobPolicy(
         machine=machine,
-        hourly_price=usual_hourly_price(flops=machine.half_flops) if options.min_pay is None else options.min_pay,
+        hourly_price=hourly_price,
         has_default_price=options.min_pay is None,
         max_stake=options.max_stake,
         private_submitters=options.private_submitters,

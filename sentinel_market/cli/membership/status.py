@@ -66,7 +66,9 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
         identity = None if isinstance(owner, str) else owner
         account = owner if isinstance(owner, str) else owner.account
         vault = chain.vault.get_account(account, block=block)
-        gas = {address: chain.gas_balance(address) for address in (account, vault.hot_key) if address is not None}
+        gas = {account: chain.gas_balance(account)}
+        if vault.hot_key is not None:
+            gas[vault.hot_key] = chain.gas_balance(vault.hot_key)
         is_verifier = chain.registry.is_admitted(account, block=block)
         needed_gas = dict.fromkeys(gas, reserve // 2)  # Below this, `join` and `tune` ask for gas too.
         if is_verifier and vault.hot_key != account:

@@ -75,9 +75,12 @@ def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkloa
     """Put the idle verifiers first, and then the cheap ones. Verifiers of similar cost keep their order of load."""
     costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in verifiers.listings}
     tolerated = _LOAD_TOLERANCE * min(costs.values())
-    ranked = sorted(
-        costs, key=lambda item: (is_avoided(request, item.account), item.is_busy, max(costs[item], tolerated))
-    )
+
+    def sort_key(item: Listing) -> tuple[bool, bool, float]:
+        # All costs up to the tolerated one count as equal.
+        return is_avoided(request, item.account), item.is_busy, max(costs[item], tolerated)
+
+    ranked = sorted(costs, key=sort_key)
     return replace(verifiers, listings=ranked)
 
 

@@ -50,7 +50,8 @@ class PoolPlan:
 
 def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSources, tokenizer: bytes) -> PoolPlan:
     """Return the pool of a request with the option `crowdfund`. Raises ConfigError."""
-    options, market = request.options, request.market
+    options = request.options
+    market = request.market
     if market.is_model_private:
         raise ConfigError(
             f"with --crowdfund, strangers need the base model, but {spec.model.name} is a folder, or is gated or "
@@ -103,7 +104,10 @@ def _read_about(name: str) -> str:
 def _name_sources(source: RunSources) -> tuple[str, ...]:
     """Return the public names of the first sources. A local source is named without its folder."""
     names = [source.data] if isinstance(source.data, str) else source.data
-    public = [Path(name).name if Path(name).is_absolute() else name for name in names if name]
+    public = []
+    for name in names:
+        if name:
+            public.append(Path(name).name if Path(name).is_absolute() else name)
     if len(source.data_weights) == len(public):
         public = [f"{name} (weight {weight:g})" for name, weight in zip(public, source.data_weights, strict=True)]
     return tuple(name[-MAX_SOURCE_LENGTH:] for name in public[:MAX_SOURCES])

@@ -48,13 +48,16 @@ def plan_job(request: JobRequest) -> JobPlan:
     Raises:
         UserError: The job cannot run. The message gives the reason and a way out.
     """
-    options, market = request.options, request.market
+    options = request.options
+    market = request.market
     if options.replicas == 1 or options.allowed_workers or len(market.list_online("worker")) >= options.replicas:
         return _choose_plan(request)
     with suppress(ConfigError):
         return _choose_plan(request)
     stand_ins = [listings.as_worker(item) for item in list_eligible_verifiers(request)] * given_or(options.stages, 1)
-    return _choose_plan(replace(request, market=replace(market, online=(*market.list_online("verifier"), *stand_ins))))
+    online = (*market.list_online("verifier"), *stand_ins)
+    staffed_market = replace(market, online=online)
+    return _choose_plan(replace(request, market=staffed_market))
 
 
 def _choose_plan(request: JobRequest) -> JobPlan:
@@ -92,14 +95,13 @@ def _list_drawbacks(request: JobRequest, plans: Sequence[JobPlan], plan: JobPlan
     terms = pricing.plan_terms(plan, request.options, request.market)
     # A swarm's time is estimated for all its replicas, so a plan with fewer workers only seems to be faster.
     fastest_seconds = min(other.seconds for other in plans if len(other.workers) >= len(plan.workers))
-    return (
-        plan.seconds > max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * fastest_seconds),
-        any(is_avoided(request, account) for account in terms.verifiers),
-        any(verifier.is_busy for verifier in plan.verifiers),
-        plan.spec.portable is None or plan.seconds > _MIXED_SLOWDOWN * fastest_seconds,
-        -len(plan.workers),
-        pricing.total_cost(terms, pricing.worker_price(plan.spec, plan.workers), request.market.fee_bps),
-    )
+    is_slow = plan.seconds > max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * fastest_seconds)
+    has_avoided_verifier = any(is_avoided(request, account) for account in terms.verifiers)
+    has_busy_verifier = any(verifier.is_busy for verifier in plan.verifiers)
+    is_mixed_and_fast = plan.spec.portable is not None and plan.seconds <= _MIXED_SLOWDOWN * fastest_seconds
+    price = pricing.worker_price(plan.spec, plan.workers)
+    cost = pricing.total_cost(terms, price, request.market.fee_bps)
+    return is_slow, has_avoided_verifier, has_busy_verifier, not is_mixed_and_fast, -len(plan.workers), cost
 
 
 def _list_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[ComputeClass]:
@@ -203,12 +205,14 @@ def _staff(
 
 def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     """Raise ConfigError if the network would refuse the job's size or deadline, or the verifiers its stake."""
-    spec, market = plan.spec, request.market
+    spec = plan.spec
+    market = request.market
     obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
     require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
-    duration, max_duration = pricing.default_duration(plan), market.bounds.max_duration
+    duration = pricing.default_duration(plan)
+    max_duration = market.bounds.max_duration
     if spec.training.has_local_steps and request.options.deadline_hours is None and duration > max_duration:
         raise ConfigError(
             f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline of "
@@ -246,7 +250,10 @@ def _draft_plans(
     if first.is_swarm:  # `first` decides the size of a microbatch, which must keep the fastest card busy too.
         first = replace(first, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1))
         first = replace(first, portable=classes[-1].is_portable)  # That class launches more kernels for a microbatch.
-    write_spec = partial(swarm.write_spec if first.is_swarm else solo.write_spec, request, compute_class)
+    if first.is_swarm:
+        write_spec = partial(swarm.write_spec, request, compute_class)
+    else:
+        write_spec = partial(solo.write_spec, request, compute_class)
 
     def fit(spec: TrainSpec) -> JobWorkload:
         workload = job_workload(spec, worker, verifier)
@@ -263,11 +270,16 @@ def _draft_plans(
             spec = _add_portable_class(spec, classes[1], verifier)
         spec = spec.checked()
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.market))
-        medians = able[(len(able) - 1) // 2 : len(able) // 2 + 1]  # An even number of workers has two medians.
+        lower_median = (len(able) - 1) // 2
+        upper_median = len(able) // 2  # The two differ for an even number of workers.
+        medians = able[lower_median : upper_median + 1]
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
         workload = replace(expected_workload(fit(spec)), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
-        yield swarm.fit_audits(request, swarm.without_outliers(request, plan)) if first.is_swarm else plan
+        if first.is_swarm:
+            plan = swarm.without_outliers(request, plan)
+            plan = swarm.fit_audits(request, plan)
+        yield plan
 
 
 def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine) -> JobSpec:

@@ -54,7 +54,10 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
 
     max_duration = market.bounds.max_duration
     usual_duration = min(max_duration, max(24 * _HOUR, default_duration(plan)))
-    duration = math.ceil(usual_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
+    if options.deadline_hours is None:
+        duration = math.ceil(usual_duration)
+    else:
+        duration = math.ceil(options.deadline_hours * _HOUR)
     terms = Terms(
         job_file="",
         stages=spec.parallelism.stages,
@@ -217,15 +220,17 @@ def _fit_budget(terms: Terms, options: Options, fee_bps: int) -> Terms:
     needed = total_cost(terms, lowest_price, fee_bps)
     # The advice is rounded up to two significant digits.
     rounding = 10 ** max(0, len(str(needed)) - 2)
+    advised = (needed // rounding + 1) * rounding
     raise ConfigError(
         f"a budget of {show_amount(budget)} is too small for the {terms.steps:,} steps of this job; "
-        f"use --budget {format_amount((needed // rounding + 1) * rounding)}, or fewer --steps"
+        f"use --budget {format_amount(advised)}, or fewer --steps"
     )
 
 
 def _require_within_bounds(terms: Terms, market: MarketState) -> None:
     """Raise ConfigError for the first of the job's terms that is outside the range that the network accepts."""
-    bounds, num_verifiers = market.bounds, len(terms.verifiers)
+    bounds = market.bounds
+    num_verifiers = len(terms.verifiers)
     # Each entry holds a value, its minimum and its maximum.
     numbers = {
         "stages": (terms.stages, 1, bounds.max_stages),

@@ -185,7 +185,8 @@ def quote_continuation(
 
 def _fingerprint(run: PreparedRun, earlier_job: Job | None, derived: Collection[str]) -> str:
     """Return the digest of the model, the data, the options, and the checkpoint to start from."""
-    request, model = run.request, run.request.model
+    request = run.request
+    model = run.request.model
     origin = earlier_job.id if earlier_job else request.start.checkpoint
     if run.adapter is not None:
         origin = digest_tensors(run.adapter.tensors)

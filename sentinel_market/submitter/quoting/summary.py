@@ -26,12 +26,14 @@ _EFFICIENT_SHARE: Final = 0.5
 
 def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: int) -> dict[str, list[str]]:
     """Return the sentences of each topic by its label. `seconds` is the estimated duration of the job."""
-    spec, market = plan.spec, request.market
+    spec = plan.spec
+    market = request.market
     budget = show_amount(total_cost(terms, terms.highest_price, market.fee_bps))
     readers = "the workers that you allow" if terms.allowed_workers else "any worker (see --allow-workers)"
     pay = "the pay rises while a slot is vacant"
     if spec.is_swarm:
         pay = f"every worker gets {show_amount(terms.highest_price)} for a step"
+    payment = "Backers pay that" if request.options.crowdfund else "You pay that now"
     topics: dict[str, list[str]] = {
         "Model": [],
         "Data": [f"Your data can be read by the coordinator, the verifiers, and {readers}."],
@@ -45,7 +47,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"About {estimate_cost(plan, terms, market)}, "
             f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
             f"At most {budget}, since {pay}.",
-            f"{'Backers pay that' if request.options.crowdfund else 'You pay that now'}, and the rest is refunded.",
+            f"{payment}, and the rest is refunded.",
         ],
     }
     if spec.training.has_local_steps:
@@ -83,7 +85,8 @@ def _name_longest_wait(plan: JobPlan) -> str:
     """Split the time in which a worker does not compute by its causes, and return the largest."""
     spec = plan.spec
     workload = replace(plan.workload, local_steps=spec.usual_update_steps)
-    batch_size, bits = spec.training.batch_size, spec.training.bits
+    batch_size = spec.training.batch_size
+    bits = spec.training.bits
     # Each step time below adds one cause of delay, so the differences give the time lost to each cause.
     unlimited = replace(workload, hardware=workload.worker.model_copy(update=UNLIMITED_LINK))
     computing = workload.compute_seconds(batch_size)
@@ -110,7 +113,8 @@ def _describe_audits(spec: JobSpec, market: MarketState) -> list[str]:
         percent = min(99, max(1, round(100 * audited_share(spec))))
         audited = f"About {percent} % of the steps are audited"
         if spec.is_swarm:
-            draws, lag = format_count(spec.verification.num_audits, "random audit"), spec.verification.lag
+            draws = format_count(spec.verification.num_audits, "random audit")
+            lag = spec.verification.lag
             audited = f"Each slot gets about {draws}, within {format_count(lag, 'round')} of the payment"
         sentences = [f"{audited}. That deters skipped work, but a backdoor could slip through without `--audit all`."]
     court = market.describe_court(spec)

@@ -28,7 +28,8 @@ _HANDLING_SECONDS: Final = 0.25
 
 def measure_reply_seconds(run: PreparedRun, sampling: SamplingSection) -> int:
     """Return the default of `--reply-seconds`. Raises RewardError if the user's code fails."""
-    model, options = run.request.model, run.request.options
+    model = run.request.model
+    options = run.request.options
     corpus = Corpus.from_bytes(run.data, seq_len=model.seq_len, vocab_size=model.vocab_size)
     corpus = corpus.with_reward_data(run.reward_data)
     try:
