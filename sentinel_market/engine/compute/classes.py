@@ -5,7 +5,7 @@ fields with the result of a short probe. Neither is enough alone: the fields mis
 probe misses what shows only in some models, such as the number of threads.
 
 The portable class's id hashes the versions and the known digests, so it depends on no device. A device belongs to
-the class if it reproduces those digests (see `engine.self_test`).
+the class if it reproduces those digests (see `conformance.self_test`).
 
 For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. No GPU has run this code.
 """
@@ -18,6 +18,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -33,7 +34,7 @@ from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.utils.version import NUMERICS_VERSION
 
 VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
-"""The known digests of `engine.vectors`."""
+"""The known digests of `conformance.vectors`."""
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")
 _OMP_PAUSE_SOFT: Final = 1
 _SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
@@ -68,24 +69,73 @@ def restart_threads() -> None:
         ctypes.CDLL(None).omp_pause_resource_all(_OMP_PAUSE_SOFT)
 
 
+class _SavedSettings:
+    """The global settings in which a step differs from the caller's own code, as they are now."""
+
+    def __init__(self) -> None:
+        self._debug_mode = torch.get_deterministic_debug_mode()
+        self._uses_cudnn = torch.backends.cudnn.enabled
+        self._is_grad_enabled = torch.is_grad_enabled()
+        self._default_dtype = torch.get_default_dtype()
+        self._modules = {name: sys.modules[name] for name in _SELF_TUNING_PACKAGES if name in sys.modules}
+
+    def restore(self) -> None:
+        torch.set_deterministic_debug_mode(self._debug_mode)
+        torch.backends.cudnn.enabled = self._uses_cudnn
+        torch.set_grad_enabled(self._is_grad_enabled)
+        torch.set_default_dtype(self._default_dtype)
+        for name in _SELF_TUNING_PACKAGES:
+            sys.modules.pop(name, None)
+        sys.modules.update(self._modules)
+
+
+_saved_settings: ContextVar[_SavedSettings | None] = ContextVar("saved_settings", default=None)
+"""The caller's settings, while those of a compute class replace them."""
+
+
+def _enter_class(threads: int) -> None:
+    _saved_settings.set(_SavedSettings())
+    apply_settings(threads)
+    torch.set_grad_enabled(True)
+    torch.set_default_dtype(torch.float32)
+
+
+def _leave_class() -> None:
+    saved = _saved_settings.get()
+    if saved is not None:
+        saved.restore()
+    _saved_settings.set(None)
+
+
 @contextmanager
 def class_settings(threads: int) -> Iterator[None]:
     """Use `apply_settings` only in a block, because the caller's own code may need nondeterministic operators."""
-    own_threads, debug_mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
-    uses_cudnn = torch.backends.cudnn.enabled
-    loaded = sys.modules.keys() & _SELF_TUNING_PACKAGES
-    own_modules = {name: sys.modules[name] for name in loaded}
+    own_threads = torch.get_num_threads()
+    enclosing = _saved_settings.get()
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Deterministic mode on CUDA requires this.
-    apply_settings(threads)
+    _enter_class(threads)
     try:
         yield
     finally:
+        _leave_class()
+        _saved_settings.set(enclosing)
         torch.set_num_threads(own_threads)
-        torch.set_deterministic_debug_mode(debug_mode)
-        torch.backends.cudnn.enabled = uses_cudnn
-        for name in _SELF_TUNING_PACKAGES:
-            sys.modules.pop(name, None)
-        sys.modules.update(own_modules)
+
+
+@contextmanager
+def caller_settings() -> Iterator[None]:
+    """Suspend `class_settings` for the user's code, such as a reward. The step gets its settings back afterwards."""
+    if _saved_settings.get() is None:
+        yield
+        return
+    threads = torch.get_num_threads()
+    _leave_class()
+    try:
+        yield
+    finally:
+        if torch.get_num_threads() != threads:
+            restart_threads()
+        _enter_class(threads)
 
 
 def identify_class(device: str, *, tensor_parallel: int = 1) -> ComputeClass:

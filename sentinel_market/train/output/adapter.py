@@ -31,6 +31,7 @@ from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
 from sentinel_market.train.output.record import RECORD_FILE, read_record
+from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_FILE,
@@ -147,7 +148,7 @@ def read_adapter(name: str) -> Adapter:
         tensors={key: tensor.float() * (scale if ".lora_B." in key else 1) for key, tensor in tensors.items()},
         spec=record.spec if record else None,
         chat_template=chat_template,
-        warnings=record.warnings if record else (),
+        warnings=bound_warnings(record.warnings) if record else (),
     )
 
 

@@ -4,9 +4,10 @@
 - `inputs` has the completion that a reward gets, which `decoding` reads from tokens. `answers` finds its final answer.
 - `formats` parses a turn's tool calls. `replies` encodes their replies.
 - `builtin` has the built-in rewards, and `latex` the comparison for `math`.
-- A Python function has the signature of TRL's `GRPOTrainer` (`calls`). `functions` imports it and runs it.
+- A Python function has the signature of TRL's `GRPOTrainer` (`calls`). `modules` imports its file, and
+  `functions` runs it.
 - `environments` loads an agent's environment and tools, and `batches` runs them.
-- `concurrency` lets the waits of episodes overlap, and `retries` repeats calls to a service that has failed.
+- `concurrency` decides where that code runs, and `retries` repeats calls to a service that has failed.
 
 All of this runs in the user's own process, also for a job on a network.
 """

@@ -6,19 +6,19 @@ import inspect
 import json
 import logging
 import sys
-import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import wait
+from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
+from sentinel_market.engine.compute.classes import caller_settings
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.calls import CallError, check_scores
-from sentinel_market.train.rewards.concurrency import EpisodeExecutor
+from sentinel_market.train.rewards.concurrency import BatchScheduler, EpisodeExecutor
 from sentinel_market.train.rewards.functions import (
-    THREAD_ADVICE,
     USER_ERRORS,
     describe_function,
     explain_exception,
@@ -49,6 +49,7 @@ class EpisodeEnvironment:
     Attributes:
         row: After `reset`, the row's prompt ends with the returned text, as rewards see it in TRL.
         instance: The factory's result, or None if there are only plain tools.
+        is_done: Whether the instance has ended the episode with its attribute `done`.
     """
 
     def __init__(
@@ -58,22 +59,18 @@ class EpisodeEnvironment:
         *,
         functions: Mapping[str, Callable[..., Any]],
         parameters: Mapping[str, Any],
-        limit: threading.Semaphore | None,
+        scheduler: BatchScheduler,
     ) -> None:
         self.row = row
         self.seed = seed
         self.instance: Any = None
+        self.is_done = False
         self.num_calls = 0
         self.num_failures = 0
-        self.executor = EpisodeExecutor(seed, limit)
+        self.executor = EpisodeExecutor(seed, scheduler)
         self._functions = functions
         self.parameters = parameters
         self._was_reset = False
-
-    @property
-    def is_done(self) -> bool:
-        """Whether the instance has ended the episode with `self.done = True`."""
-        return getattr(self.instance, "__dict__", {}).get("done") is True
 
     def can_reply(self, turn: Message) -> bool:
         """Return whether a turn of the model goes to a tool or to `respond`."""
@@ -92,6 +89,7 @@ class EpisodeEnvironment:
             columns["seed"] = self.seed % 2**32  # NumPy takes no larger seed.
         text = self._call_for_text(self.instance.reset, **columns)
         self._was_reset = True
+        self._update_done()
         match self.row.prompt:
             case [{"content": ""}] if not text:
                 reason = "returned no text, and the row has no prompt; return the task, or add a column `prompt`"
@@ -106,13 +104,15 @@ class EpisodeEnvironment:
             return []
         if "tool_calls" not in turn:
             text = self._call_for_text(self.instance.respond, turn["content"])
-            return [] if text is None or self.is_done else [{"role": "user", "content": text}]
+            if self._update_done() or text is None:
+                return []
+            return [{"role": "user", "content": text}]
         replies = []
         for position, call in enumerate(turn["tool_calls"]):
             name = call["function"]["name"]
             content = self._call_tool(name, call["function"]["arguments"], position)
-            if self.is_done:
-                return []  # type: ignore[unreachable]  # The tool has set `done`.
+            if self._update_done():
+                return []
             replies.append({"role": "tool", "name": name, "content": content})
         return replies
 
@@ -134,6 +134,17 @@ class EpisodeEnvironment:
         finally:
             self.executor.shutdown()
 
+    def _update_done(self) -> bool:
+        """Set `is_done` from the instance, and return it. `done` may be a property, so it runs like a method."""
+        try:
+            self.is_done = self.executor.run_function(partial(_read_done, self.instance))
+        except CallError as failure:
+            raise self._explain(type(self.instance), failure) from None
+        except USER_ERRORS as error:
+            failure_in_class = explain_exception(type(self.instance), error)
+            raise self._explain(type(self.instance), failure_in_class) from error
+        return self.is_done
+
     def _call_tool(self, name: str, arguments: Any, position: int) -> object:
         """Return the content of a tool message. As in TRL, an exception becomes the reply, and a list stays a list."""
         self.num_calls += 1
@@ -147,6 +158,8 @@ class EpisodeEnvironment:
                 problem = str(error)
                 if isinstance(error, MemoryError | SystemExit) or problem.startswith(_THREAD_ERRORS):
                     raise self._explain(tool, explain_exception(tool, error)) from error
+                if is_transient(error):
+                    _warn_of_tool_error(name, type(error).__name__)  # The message could hold a URL with a key.
         self.num_failures += 1
         return _as_reply({"error": problem})
 
@@ -175,23 +188,32 @@ class EpisodeEnvironment:
             raise self._explain(function, explain_exception(function, error)) from error
 
     def _run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        def call() -> Any:
+            with warn_when_slow(function, [self.row], role=_ROLE):
+                return function(*args, **deepcopy(kwargs))
+
+        result = self.executor.run_function(call)
+        if not inspect.iscoroutine(result):
+            return result
         with warn_when_slow(function, [self.row], role=_ROLE):
-            result = function(*args, **deepcopy(kwargs))
-            return self.executor.run_coroutine(result) if inspect.iscoroutine(result) else result
+            return self.executor.run_coroutine(result)
 
     def _explain(self, function: Callable[..., Any], failure: CallError) -> RewardError:
         return failure.explain(describe_function(function, failure.line, role=_ROLE), self.row)
 
 
 class EnvironmentBatch:
-    """The environments of some episodes, which run concurrently. An error in any method closes all of them.
+    """The environments of some episodes. An error in any method closes all of them.
 
     Raises:
         RewardError: In any method, the user's code has failed. The error is that of the first such episode.
     """
 
-    def __init__(self, episodes: Sequence[EpisodeEnvironment], factory: Callable[[], object] | None) -> None:
+    def __init__(
+        self, episodes: Sequence[EpisodeEnvironment], factory: Callable[[], object] | None, scheduler: BatchScheduler
+    ) -> None:
         self.episodes = episodes
+        self._scheduler = scheduler
         self._is_closed = False
         if factory:
             self._run({episode: partial(episode.create, factory) for episode in episodes})
@@ -207,8 +229,12 @@ class EnvironmentBatch:
 
     def reply(self, turns: Mapping[int, Message]) -> dict[int, list[Message]]:
         """Answer the turns of some episodes by their indices. An episode that ends is left out of the result."""
-        calls = {self.episodes[index]: partial(self.episodes[index].reply, turn) for index, turn in turns.items()}
-        return {index: replies for index, replies in zip(turns, self._run(calls), strict=True) if replies}
+        calls = {}
+        for index, turn in turns.items():
+            episode = self.episodes[index]
+            calls[episode] = partial(episode.reply, turn)
+        all_replies = self._run(calls)
+        return {index: replies for index, replies in zip(turns, all_replies, strict=True) if replies}
 
     def get_rewards(self) -> list[float | None]:
         """Return the result of each episode's `get_reward`."""
@@ -216,21 +242,36 @@ class EnvironmentBatch:
 
     def close(self, max_seconds: float = 60) -> None:
         """Close each instance, once. The wait is bounded, because a tool may hang."""
-        if not self._is_closed:
-            self._is_closed = True
-            wait([episode.executor.submit(episode.close) for episode in self.episodes], max_seconds)
+        if self._is_closed:
+            return
+        self._is_closed = True
+        deadline = time.monotonic() + max_seconds
+        with caller_settings():
+            futures = [episode.executor.submit(episode.close) for episode in self.episodes]
+            for future in futures:
+                self._scheduler.wait(future, deadline)
 
     def _run(self, calls: Mapping[EpisodeEnvironment, Callable[[], object]]) -> list[Any]:
         if self._is_closed:
             raise RewardError("the environments of these episodes are closed")
         stdout = sys.stdout
+        limit = self._scheduler.concurrency.limit
+        # A higher limit saves time only if some episodes have to wait for a slot.
+        measuring = self._scheduler.meter.measure() if len(calls) > limit else nullcontext()
         futures = []
+        results = []
         try:
-            futures = [episode.executor.submit(call) for episode, call in calls.items()]
-            results = [future.result() for future in futures]
-            if sys.stdout is not stdout:  # Overlapping uses of `redirect_stdout` have mixed up the replies.
+            with caller_settings(), measuring:
+                for episode, call in calls.items():
+                    futures.append(episode.executor.submit(call))
+                for future in futures:
+                    self._scheduler.wait(future)
+                    results.append(future.result())
+            if limit > 1 and sys.stdout is not stdout:  # Overlapping uses of `redirect_stdout` mix up the replies.
                 sys.stdout = stdout
-                raise RewardError(f"the environment has replaced sys.stdout. {THREAD_ADVICE}")
+                raise RewardError(
+                    "overlapping episodes have replaced sys.stdout; set `max_concurrency = 1` on the class or the tool"
+                )
         except BaseException as error:
             for future in futures:
                 future.cancel()
@@ -242,8 +283,29 @@ class EnvironmentBatch:
         return results
 
 
+def _read_done(instance: Any) -> bool:
+    """Return the truth value of an instance's `done`. Raises CallError if it is not a flag."""
+    # The default of `getattr` would hide an AttributeError inside a property.
+    is_property = isinstance(getattr(type(instance), "done", None), property)
+    done = instance.done if is_property else getattr(instance, "done", None)
+    if done is None or callable(done):  # A tool may be named `done`.
+        return False
+    if not hasattr(done, "__bool__"):  # Numbers, arrays and tensors have this method, and lists and texts do not.
+        raise CallError(f"has a {type(done).__name__} in `done`, which ends an episode; make it a bool, or rename it")
+    return bool(done)
+
+
+@cache  # Each warning is given only once.
+def _warn_of_tool_error(tool: str, error: str) -> None:
+    logger.warning("The tool %s has raised %s. The model gets such errors as replies.", tool, error)
+
+
+def _to_json(value: object) -> object:
+    return value.tolist() if hasattr(value, "tolist") else str(value)
+
+
 def _as_reply(result: object) -> object:
     text = str(result)
     if isinstance(result, list) and len(text) <= MAX_REPLY_CHARS:
-        return json.loads(json.dumps(result, default=str))
+        return json.loads(json.dumps(result, default=_to_json))
     return text[:MAX_REPLY_CHARS]

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 import random
-import threading
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -20,7 +18,7 @@ from sentinel_market.train.rewards.batches import (
     EnvironmentBatch,
     EpisodeEnvironment,
 )
-from sentinel_market.train.rewards.concurrency import redirect_random
+from sentinel_market.train.rewards.concurrency import BatchScheduler, Concurrency, WaitMeter, redirect_random
 from sentinel_market.train.rewards.functions import (
     describe_function,
     find_global,
@@ -31,46 +29,7 @@ from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 
-logger = logging.getLogger(__name__)
-
-_MAX_CONCURRENCY: Final = 32
-_CHECKED_GROUPS: Final = 8
-
-
-class TaskCheck:
-    """Warns once if the first groups of a run all have one task, or if one of them has several."""
-
-    def __init__(self) -> None:
-        self._tasks: dict[int, str] = {}
-        self._is_finished = False
-
-    def add_group(self, group: Sequence[EpisodeEnvironment]) -> None:
-        """Compare the episodes of one prompt after `reset`."""
-        if self._is_finished or len(group) == 1 or group[0].instance is None:
-            return
-        first, *others = map(_read_task, group)
-        self._tasks[group[0].seed] = str(first)
-        differing = [name for name in first for other in others if other.get(name) != first[name] and name[0] != "_"]
-        self._is_finished = bool(differing) or len(self._tasks) == _CHECKED_GROUPS
-        advice = "Draw the task in `reset(self, seed, **columns)`, from `seed` or from the columns."
-        if differing:
-            logger.warning(
-                "The episodes of one group differ in `%s` after reset, so GRPO may compare different tasks. %s "
-                "If an attribute is no part of the task, start its name with _.",
-                differing[0],
-                advice,
-            )
-        elif self._is_finished and len(set(self._tasks.values())) == 1:
-            logger.warning("All groups so far have the same task. Each episode gets a new instance. %s", advice)
-
-
-def _read_task(episode: EpisodeEnvironment) -> dict[str, str]:
-    """Return an episode's prompt and the plain data in its instance's attributes, as JSON by name."""
-    task = {}
-    for name, value in {**getattr(episode.instance, "__dict__", {}), "prompt": episode.row.prompt}.items():
-        with suppress(ValueError, TypeError):
-            task[name] = json.dumps(value)
-    return task
+_ASYNC_CONCURRENCY: Final = 32
 
 
 @dataclass(frozen=True)
@@ -81,15 +40,14 @@ class LoadedEnvironment:
         factory: Makes the instance of an episode. It is None if there are only plain tools.
         functions: The plain tools by name.
         graders: The grader of `get_reward`, if the class has that method.
-        max_concurrency: The most episodes of a batch that run code at once. With 1, the caller's thread runs all.
     """
 
     spec: Environment
     factory: Callable[[], object] | None
     functions: Mapping[str, Callable[..., Any]]
     graders: tuple[Grader, ...] = ()
-    max_concurrency: int = 1
-    task_check: TaskCheck = field(default_factory=TaskCheck)
+    concurrency: Concurrency = field(default_factory=Concurrency)
+    wait_meter: WaitMeter = field(default_factory=WaitMeter)
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -102,13 +60,13 @@ class LoadedEnvironment:
         Raises:
             RewardError: The factory has failed.
         """
-        limit = threading.Semaphore(self.max_concurrency) if self.max_concurrency > 1 else None
+        scheduler = BatchScheduler(self.concurrency, self.wait_meter)
         parameters = self.parameters
         episodes = [
-            EpisodeEnvironment(row, seed, functions=self.functions, parameters=parameters, limit=limit)
+            EpisodeEnvironment(row, seed, functions=self.functions, parameters=parameters, scheduler=scheduler)
             for row, seed in zip(rows, seeds, strict=True)
         ]
-        return EnvironmentBatch(episodes, self.factory)
+        return EnvironmentBatch(episodes, self.factory, scheduler)
 
 
 def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvironment | None:
@@ -129,41 +87,71 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
     for function in map(_load_callable, tools):
         schemas.append(_describe_tool(function, taken=functions))
         functions[function.__name__] = function
-    definitions = list(functions.values())
+    definitions: list[Any] = list(functions.values())
+    is_async = any(map(_is_async, functions.values()))
 
     factory = None if entry is None else _load_callable(entry)
     graders: tuple[Grader, ...] = ()
     if factory:
-        with closing(LoadedEnvironment(Environment(), factory, {}).start([RewardRow()], [0])) as batch:
-            instance = batch.episodes[0].instance
+        instance = _make_instance(factory)
         # Listing the members of the instance itself would evaluate its properties.
-        methods = dict(inspect.getmembers(type(instance), inspect.isfunction))
+        methods = dict(inspect.getmembers(type(instance), _is_method))
+        is_async = is_async or any(map(_is_async, methods.values()))
         if "reset" not in methods:
             description = describe_function(factory, role="environment")
             raise ConfigError(f"{description} has no reset; add `def reset(self, **columns)`")
         for name in methods:
             if not name.startswith("_") and name not in RESERVED_METHODS:
                 schemas.append(_describe_tool(getattr(instance, name), taken=functions))
-        if "get_reward" in methods:
+        if hasattr(instance, "get_reward"):
             file, _ = name_function(factory)
-            graders = (Grader(Reward(kind="python", file=file, function=f"{type(instance).__name__:.80}.get_reward")),)
-        definitions.append(type(instance))
+            reward = Reward(kind="python", file=file, function=f"{type(instance).__name__:.80}.get_reward")
+            graders = (Grader(reward),)
+        definitions.append(instance)
 
     for definition in definitions:  # A script may have run `from random import choice` already.
-        redirect_random(find_global(definition)[0])
+        namespace, _ = find_global(definition)
+        redirect_random(namespace)
     spec = Environment(
         factory=":".join(name_function(factory)) if factory else "",
         functions=tuple(":".join(name_function(function)) for function in functions.values()),
         definitions=json.dumps(schemas),
     )
-    return LoadedEnvironment(spec, factory, functions, graders, min(map(_read_concurrency, definitions)))
+    concurrency = _choose_concurrency(definitions, is_async=is_async)
+    return LoadedEnvironment(spec, factory, functions, graders=graders, concurrency=concurrency)
 
 
-def _read_concurrency(definition: object) -> int:
-    limit = getattr(definition, "max_concurrency", _MAX_CONCURRENCY)
-    if not isinstance(limit, int) or limit < 1:
-        raise ConfigError(f"max_concurrency is {limit!r:.60}; give a whole number of at least 1")
-    return limit
+def _make_instance(factory: Callable[[], object]) -> Any:
+    """Return an instance that is closed already. Raises RewardError."""
+    environment = LoadedEnvironment(Environment(), factory, {})
+    with closing(environment.start([RewardRow()], [0])) as batch:
+        return batch.episodes[0].instance
+
+
+def _is_method(member: Any) -> bool:
+    """Return whether a member of a class is a function, possibly under a decorator such as `functools.cache`."""
+    if inspect.ismethod(member) or not callable(member):  # A class method is not a tool.
+        return False
+    return inspect.isfunction(member) or inspect.isfunction(inspect.unwrap(member))
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inspect.unwrap(function))
+
+
+def _choose_concurrency(definitions: Sequence[object], *, is_async: bool) -> Concurrency:
+    """Return the lowest `max_concurrency` that the instance or a tool sets, or else the default."""
+    limits = []
+    for definition in definitions:
+        limit = getattr(definition, "max_concurrency", None)
+        if limit is None:
+            continue
+        if not isinstance(limit, int) or limit < 1:
+            raise ConfigError(f"max_concurrency is {limit!r:.60}; give a whole number of at least 1")
+        limits.append(limit)
+    if limits:
+        return Concurrency(min(limits), uses_threads=min(limits) > 1)
+    return Concurrency(_ASYNC_CONCURRENCY if is_async else 1)
 
 
 def _load_callable(entry: object) -> Callable[..., Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 import signal
 import sys
 import threading
@@ -14,11 +15,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import partial
-from itertools import takewhile
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import FrameType
 from typing import Any, Final
 
+from sentinel_market.engine.compute.classes import caller_settings
 from sentinel_market.engine.config.rewards import FIRST_STEP, TrainerState
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.calls import (
@@ -31,6 +32,7 @@ from sentinel_market.train.rewards.calls import (
 )
 from sentinel_market.train.rewards.concurrency import run_coroutine
 from sentinel_market.train.rewards.inputs import Completion
+from sentinel_market.train.rewards.modules import import_file, imported_files
 from sentinel_market.train.rewards.retries import call_with_retries, is_transient
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten
@@ -38,15 +40,12 @@ from sentinel_market.utils.text import shorten
 logger = logging.getLogger(__name__)
 
 USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
-THREAD_ADVICE: Final = (
-    "Episodes run in parallel threads, and async code in another one. Set `max_concurrency = 1` on the class or the "
-    "tool to use only the calling thread, or open SQLite with check_same_thread=False"
+_THREAD_ADVICE: Final = (
+    "Async code runs in a background thread, and so does all code if you raise `max_concurrency`. Use a plain "
+    "function with `max_concurrency = 1`, or open SQLite with check_same_thread=False"
 )
 _SLOW_SECONDS: Final = 60.0
 """The duration of a call after which the user is warned. It may rightly be slow, so it is not stopped."""
-
-_modules: dict[tuple[Path, bytes], ModuleType] = {}
-"""The imported files by their paths and contents."""
 
 
 def load_function(path: Path, name: str) -> Callable[..., Any]:
@@ -56,12 +55,14 @@ def load_function(path: Path, name: str) -> Callable[..., Any]:
         RewardError: The file cannot be read or imported, or has no such function.
     """
     try:
-        key = (path.resolve(), path.read_bytes())
+        content = path.read_bytes()
     except OSError as error:
         raise RewardError(f"cannot read the file {path} ({error.strerror}): check its path") from None
-    if key not in _modules:
-        _modules[key] = _import_file(*key)
-    namespace = vars(_modules[key])
+    resolved = path.resolve()
+    try:
+        namespace = vars(import_file(resolved, content))
+    except (Exception, SystemExit) as error:
+        raise _explain_import(resolved, error) from error
     function: Callable[..., Any] | None = namespace.get(name)
     if not callable(function):
         own = [n for n, value in namespace.items() if getattr(value, "__module__", "") == namespace["__name__"]]
@@ -70,33 +71,23 @@ def load_function(path: Path, name: str) -> Callable[..., Any]:
     return function
 
 
-def _import_file(path: Path, content: bytes) -> ModuleType:
-    module = ModuleType(f"_reward_file_{len(_modules)}")  # Under its own name it could hide a library.
-    module.__file__ = str(path)
-    sys.modules[module.__name__] = module
-    packages = list(takewhile(lambda folder: (folder / "__init__.py").is_file(), path.parents))
-    module.__package__ = ".".join(folder.name for folder in reversed(packages))
-    folders = list(dict.fromkeys([str(path.parent), str(path.parents[len(packages)])]))
-    sys.path[:0] = folders
-    try:
-        exec(compile(content, path, "exec", dont_inherit=True), vars(module))
-    except (Exception, SystemExit) as error:
-        line = _last_line(traceback.walk_tb(error.__traceback__), vars(module))
-        reason = _describe_error(error)
-        way_out = "correct that line"
-        if isinstance(error, SyntaxError) and line is None:
-            line, reason = error.lineno, f"SyntaxError: {error.msg}"
-        elif isinstance(error, ModuleNotFoundError):
-            way_out = f"install the package with `{sys.executable} -m pip install`"
-        elif isinstance(error, SystemExit):
-            way_out = 'put the code of the script under `if __name__ == "__main__":`'
-        raise RewardError(f"cannot import {path.name}, line {line or 1} ({reason}): {way_out}") from error
-    finally:
-        # The folders stay for imports inside functions, but last, so that they hide none of our libraries.
-        for folder in set(folders).intersection(sys.path):
-            sys.path.remove(folder)
-        sys.path += [folder for folder in folders if folder not in sys.path]
-    return module
+def _explain_import(path: Path, error: BaseException) -> RewardError:
+    line = None
+    for frame in traceback.extract_tb(error.__traceback__):
+        if Path(frame.filename).resolve() == path:
+            line = frame.lineno
+    reason = _describe_error(error)
+    way_out = "correct that line"
+    if isinstance(error, SyntaxError) and line is None:
+        line = error.lineno
+        reason = f"SyntaxError: {error.msg}"
+    elif isinstance(error, ModuleNotFoundError) and error.name == "bitsandbytes" and error.name in sys.modules:
+        way_out = "the command line hides that package, so call `sentinel_market.tune` from Python"
+    elif isinstance(error, ModuleNotFoundError):
+        way_out = f"install the package with `{sys.executable} -m pip install`"
+    elif isinstance(error, SystemExit):
+        way_out = 'put the code of the script under `if __name__ == "__main__":`'
+    return RewardError(f"cannot import {path.name}, line {line or 1} ({reason}): {way_out}")
 
 
 def name_function(function: Callable[..., Any]) -> tuple[str, str]:
@@ -110,7 +101,7 @@ def find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | Non
     """Return the globals that hold a function, and its name there. If none do, return its own globals and None."""
     inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
     own = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
-    for namespace in (own, *map(vars, _modules.values()), vars(sys.modules["__main__"])):
+    for namespace in (own, *map(vars, imported_files.values()), vars(sys.modules["__main__"])):
         names = [name for name, value in namespace.items() if value is function]
         if names:
             return namespace, min(names, key=lambda name: name.startswith("_"))  # Avoid IPython's aliases, like `_`.
@@ -136,14 +127,14 @@ def call_function(
     environments = _WatchedList()
 
     def attempt(indices: Sequence[int]) -> object:
-        copies: dict[str, Any] = {
-            name: [deepcopy(cells[index]) for index in indices] for name, cells in keywords.items()
-        }
+        copies: dict[str, Any] = {}
+        for name, cells in keywords.items():
+            copies[name] = [deepcopy(cells[index]) for index in indices]
         if instances:
             environments.data = [instances[index] for index in indices]
             copies["environments"] = environments
         try:
-            result = function(**copies, **dict.fromkeys(LOGGERS, lambda *_, **__: None), trainer_state=trainer_state)
+            result = function(**copies, **dict.fromkeys(LOGGERS, _log_nothing), trainer_state=trainer_state)
         except TypeError as error:
             if len(traceback.extract_tb(error.__traceback__)) == 1:  # The call has not entered the function.
                 raise wrong_arguments(_describe_error(error), copies) from None
@@ -164,7 +155,7 @@ def call_function(
         except USER_ERRORS as error:
             raise explain_exception(function, error, environments.position) from error
 
-    with warn_when_slow(function, rows):
+    with caller_settings(), warn_when_slow(function, rows):
         try:
             return score(range(len(rows))) if rows else []
         except CallError as failure:
@@ -172,6 +163,10 @@ def call_function(
             index = failure.index if environments.was_read else find_row(score, len(rows), failure)
             row = None if index is None else rows[index]
             raise failure.explain(describe_function(function, failure.line), row) from failure.__cause__
+
+
+def _log_nothing(*_args: object, **_kwargs: object) -> None:
+    """Stand for TRL's loggers. Unlike a lambda, it can be sent to a process pool with the other keywords."""
 
 
 class _WatchedList(UserList[Any]):
@@ -199,7 +194,8 @@ def explain_exception(function: Callable[..., Any], error: BaseException, index:
     """Return the failure of a function that has raised an exception, with the last line that has run in its file."""
     namespace, _ = find_global(function)
     line = _last_line(traceback.walk_tb(error.__traceback__), namespace)
-    advice = f". {THREAD_ADVICE}" if " thread" in str(error) else ""
+    needs_other_thread = re.search("main thread|same thread|threaded environment", str(error))
+    advice = f". {_THREAD_ADVICE}" if needs_other_thread else ""
     return CallError(f"raised {_describe_error(error)}{advice}", line, index=index)
 
 

@@ -50,11 +50,10 @@ class EnvironmentResponder(Responder):
         self._prompts = prompts
         self._sampling = sampling
         self._graders = graders
-        self._group_size = group_size
         rows = map(RewardRow.from_bytes, prompts.reward_rows)
         self._rows = repeat_each(rows, group_size)
         self._prompt_ids = repeat_each(prompts.rows(), group_size)
-        # The keys are a row and its number of parts. An episode's last replies may have been left out of it.
+        # The replies to each turn, by the episode's row and its number of parts then. Some may not have fitted in.
         self._replies: dict[tuple[int, int], list[Message]] = {}
         self.metrics: dict[str, float] = {}
         self.environments = None
@@ -64,7 +63,6 @@ class EnvironmentResponder(Responder):
             self._encoder = ReplyEncoder(vocabulary.tokenizer_json, vocabulary.size, max_tokens=sampling.max_tokens)
             if environment is None:
                 raise RewardError("the code of the environment is missing; name it with --environment and --tool")
-            self._task_check = environment.task_check
             self.environments = environment.start(self._rows, repeat_each(prompts.seeds, group_size))
 
     def reset(self) -> list[list[int]]:
@@ -77,18 +75,17 @@ class EnvironmentResponder(Responder):
                     f"the text of the environment's reset for {row.location:.200} leaves no room for an answer in "
                     f"{self._sampling.max_tokens} tokens; shorten it, or raise --max-tokens"
                 )
-        for start in range(0, len(openings), self._group_size):
-            self._task_check.add_group(self.environments.episodes[start : start + self._group_size])
         return openings
 
     def reply(self, live: LiveEpisodes) -> NextParts:
         if self.environments is None:
             return {}
-        turns = {row: self._read_turn(row, episode) for row, episode in live.items()}
-        # As in TRL, the calls of a turn that was cut off still run. But `respond` gets no half sentence.
-        messages = {
-            row: turn.messages[0] for row, turn in turns.items() if turn.finished or "tool_calls" in turn.messages[0]
-        }
+        messages = {}
+        for row, episode in live.items():
+            turn = self._read_turn(row, episode)
+            # As in TRL, the calls of a turn that was cut off still run. But `respond` gets no half sentence.
+            if turn.finished or "tool_calls" in turn.messages[0]:
+                messages[row] = turn.messages[0]
         replies = self.environments.reply(messages)
         for row, episode in live.items():
             self._replies[row, len(episode)] = replies.get(row, [])
@@ -145,7 +142,8 @@ class EnvironmentResponder(Responder):
     def _read(self, row: int, episode: Episode) -> Completion:
         messages: list[Message] = []
         for end in range(2, len(episode), 2):
-            messages += [*self._read_turn(row, episode[:end]).messages, *self._replies.get((row, end), ())]
+            messages += self._read_turn(row, episode[:end]).messages
+            messages += self._replies.get((row, end), ())
         last = self._read_turn(row, episode)
         return replace(last, messages=(*messages, *last.messages), tokens=tuple(join_parts(episode[1:])))
 

@@ -37,11 +37,15 @@ pytestmark = pytest.mark.slow
 TWO: Final = "cpu,cpu"
 TUNE: Final = ("tune", "base", "rows.jsonl", "--steps", "5", "--batch-size", "4", "--device", TWO, "--yes")
 PAIRS: Final = [{"prompt": f"{number}?", "chosen": "Yes", "rejected": "No" * number} for number in range(1, 25)]
-PROMPTS: Final = [{"prompt": f"Count to {number}."} for number in range(24)]
+PROMPTS: Final = [{"prompt": f"Count to {number}.", "number": number} for number in range(24)]
 
 
-def count_odd_characters(completions: list[Any], **_: Any) -> list[float]:
-    return [sum(ord(character) % 2 for character in str(completion)) for completion in completions]
+def sum_remainders(completions: list[Any], number: list[int], **_: Any) -> list[float]:
+    """A reward that depends on its row, so that a device with another one's rows gets other scores."""
+    scores = []
+    for completion, own_number in zip(completions, number, strict=True):
+        scores.append(sum(ord(character) % (own_number + 2) for character in str(completion)))
+    return scores
 
 
 class Echo:
@@ -51,10 +55,11 @@ class Echo:
         return "Go."
 
     def respond(self, text: str) -> str | None:
+        signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))  # Only the main thread may do this.
         return "More." if len(text.encode()) % 3 else None
 
 
-GRPO: Final = {"objective": "grpo", "rewards": count_odd_characters, "group_size": 2, "max_tokens": 4}
+GRPO: Final = {"objective": "grpo", "rewards": sum_remainders, "group_size": 2, "max_tokens": 4}
 CASES: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
     "sft": (chat_rows(60), {"method": "full", "schedule": "wsd", "steps": 15}),
     "dpo": (PAIRS, {"objective": "dpo", "warmup_steps": 1, "decay_steps": 1}),
@@ -166,9 +171,9 @@ def test_a_peer_gets_no_read_only_buffer() -> None:
 def test_episodes_of_unequal_lengths_are_answered_in_the_first_process() -> None:
     calls = []
 
-    def reward(completions: list[Any], trainer_state: Any, **_: Any) -> list[float]:
+    def reward(completions: list[Any], trainer_state: Any, **columns: Any) -> list[float]:
         calls.append((os.getpid(), trainer_state.global_step, trainer_state.max_steps))
-        return count_odd_characters(completions)
+        return sum_remainders(completions, **columns)
 
     config = Path("base", "generation_config.json")  # More tokens end a turn.
     config.write_text(f'{{"eos_token_id": {list(range(0, 14, 2))}}}')

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import signal
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -18,7 +19,7 @@ from lab.attacks.episodes import EPISODE_ATTACKS
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.inputs import training_config, validation_batch
 from sentinel_market.engine.steps.step import evaluate
-from sentinel_market.node.exchange import Payload
+from sentinel_market.node.exchange import Payload, digest_scores
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
@@ -178,6 +179,40 @@ def test_the_signature_of_another_step_or_replica_is_refused(start: StartJob, re
     job.train(change=changing(UpdateMessage, scores_signature=job.messages(UpdateMessage)[0].scores_signature))
 
     assert job.records[-1].faulty == (FIRST,)
+
+
+@pytest.mark.parametrize("field", [None, "job", "weights", "replica", "cursor"])
+def test_the_same_scores_are_refused_if_they_were_signed_for_something_else(
+    start: StartJob, monkeypatch: pytest.MonkeyPatch, field: str | None
+) -> None:
+    def digest_other(job: str, weights: str, step: Any, **content: Any) -> str:
+        if field == "job":
+            job = "f" * 64
+        elif field == "weights":
+            weights = "f" * 64
+        elif field:
+            step = step.model_copy(update={field: 7})
+        return digest_scores(job, weights, step, **content)
+
+    # The worker and the submitter agree on the other value. Only the verifier reads it from the update.
+    monkeypatch.setattr("sentinel_market.node.exchange.digest_scores", digest_other)
+    monkeypatch.setattr("sentinel_market.submitter.answering.digest_scores", digest_other)
+    job = start()
+    job.train()
+
+    assert is_fined(job) == (field is not None)
+
+
+def test_the_submitter_runs_an_environment_in_the_main_thread(start_agent: StartJob) -> None:
+    class Signalling(Guess):
+        def get_reward(self) -> float:
+            signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))
+            return self.points
+
+    job = start_agent(make_responder=play(Signalling))
+    job.train()
+
+    assert job.messages(UpdateMessage)
 
 
 def test_a_token_that_is_forged_after_the_answers_is_reported_without_a_draw(start_agent: StartJob) -> None:

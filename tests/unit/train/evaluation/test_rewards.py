@@ -16,9 +16,10 @@ from sentinel_market.engine.config.spec import ModelSection, SamplingSection
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.values.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.evaluation.groups import take_sample, warn_of_flat_rewards
+from sentinel_market.train.evaluation.groups import take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.run_warnings import warn_of_sampling
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from testbed.models import make_job_spec, write_model
@@ -30,7 +31,7 @@ from tests.unit.submitter.support import chat_rows, write_rows
 def test_groups_without_a_gradient_are_warned_of_once_whatever_their_reward() -> None:
     def warn(shares: list[float], rewards: list[float]) -> list[str]:
         steps = [{"frac_reward_zero_std": share, "reward": rewards[step]} for step, share in enumerate(shares)]
-        return warn_of_flat_rewards(dict(enumerate(steps)), steps_before=10)
+        return warn_of_sampling(dict(enumerate(steps)), steps_before=10)
 
     rewards = [float(step) for step in range(14)]
     assert warn([0.5, 1, 1, 1, 1], rewards) == warn([0.5] * 9, [1.0] * 9) == []

@@ -171,7 +171,7 @@ def test_an_unknown_feature_is_refused(base: Path, tmp_path: Path, settings: dic
 def test_mistakes_are_named(base: Path, tmp_path: Path) -> None:
     adapter = tmp_path / "adapter"
     write_peft_adapter(adapter, base)
-    assert str(base) in quote(write_base(tmp_path / "twin"), adapter).warnings[0]
+    assert f"({base.name})" in quote(write_base(tmp_path / "twin"), adapter).warnings[0]
     with pytest.raises(ConfigError, match=r"q_proj\.lora_B"):
         quote(write_base(tmp_path / "other", "mistral"), adapter)
     for name, value in (("lora_rank", 4), ("method", "full"), ("target_modules", ["o_proj"])):

@@ -11,17 +11,19 @@ import signal
 import sqlite3
 import sys
 import threading
-from functools import partial
+from functools import cache, partial
 from random import randrange
 from unittest.mock import Mock
 
 import anyio
 import httpx
+import numpy as np
 import pytest
+import torch
 
 from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.corpus.reward_rows import RewardRow
-from sentinel_market.train.rewards import functions, retries
+from sentinel_market.train.rewards import concurrency, functions, retries
 from sentinel_market.train.rewards.batches import MAX_CALLS_PER_TURN, MAX_REPLY_CHARS
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.grading import load_graders
@@ -218,6 +220,25 @@ class Sequential(Local):
     max_concurrency = 1
 
 
+class Threaded(Local):
+    max_concurrency = 32
+
+
+class Async(Local):
+    async def act(self) -> str:
+        """Act."""
+        return await self._action()
+
+
+class PartlyAsync(Local):
+    async def reset(self, **columns):
+        pass
+
+
+def set_signal_handler():
+    signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))
+
+
 def act_in_both(action, cls=Local):
     with contextlib.closing(load_environment(partial(cls, action)).start(ROWS, SEEDS)) as batch:
         batch.reset()
@@ -226,7 +247,7 @@ def act_in_both(action, cls=Local):
 
 def test_async_tools_of_different_episodes_run_concurrently():
     barrier = asyncio.Barrier(2)
-    assert sorted(act_in_both(lambda: asyncio.wait_for(barrier.wait(), 30))) == ["0", "1"]
+    assert sorted(act_in_both(lambda: asyncio.wait_for(barrier.wait(), 30), Async)) == ["0", "1"]
 
 
 def test_an_async_tool_can_use_a_timeout():
@@ -306,11 +327,13 @@ def test_sync_tools_wait_together_and_keep_their_own_random_numbers():
         barrier.wait()
         return [first, randrange(10**9)]
 
-    assert act_in_both(draw) == [[stream.random(), stream.randrange(10**9)] for stream in map(random.Random, SEEDS)]
+    assert act_in_both(draw, Threaded) == [
+        [stream.random(), stream.randrange(10**9)] for stream in map(random.Random, SEEDS)
+    ]
 
 
 def test_an_instance_can_keep_a_sqlite_connection():
-    class Database(Local):
+    class Database(Threaded):
         def __init__(self, _):
             connection = sqlite3.connect(":memory:")
             self._action = lambda: connection.execute("SELECT 7").fetchall()
@@ -320,16 +343,16 @@ def test_an_instance_can_keep_a_sqlite_connection():
 
 def test_code_that_needs_the_main_thread_gets_advice_that_works():
     with contextlib.closing(sqlite3.connect(":memory:")) as shared:
-        for action in (shared.cursor, lambda: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))):
+        for action in (shared.cursor, set_signal_handler):
             with pytest.raises(RewardError, match="max_concurrency = 1"):
-                act_in_both(action)
+                act_in_both(action, Threaded)
             assert "error" not in str(act_in_both(action, Sequential))
 
 
 def test_tools_that_mix_up_their_output_are_refused():
     stdout = sys.stdout
     with pytest.raises(RewardError, match="max_concurrency = 1"):
-        act_in_both(contextlib.redirect_stdout(io.StringIO()).__enter__)
+        act_in_both(contextlib.redirect_stdout(io.StringIO()).__enter__, Threaded)
     assert sys.stdout is stdout
 
 
@@ -349,12 +372,12 @@ def test_an_async_client_is_closed_in_the_task_that_opened_it():
     assert len(set(closed)) == 2
 
 
-@pytest.mark.parametrize("concurrency", [1, 32])
-def test_close_is_no_tool_and_is_called_once_after_a_failure(concurrency):
+@pytest.mark.parametrize("limit", [1, 32])
+def test_close_is_no_tool_and_is_called_once_after_a_failure(limit):
     closed = []
 
     class Failing:
-        max_concurrency = concurrency
+        max_concurrency = limit
 
         def reset(self, **columns):
             raise KeyError
@@ -388,25 +411,84 @@ def test_reset_gets_a_seed_unless_the_row_has_one():
     assert batch.reset() == ["0", str(2**32 - 1)]
 
 
-@pytest.mark.parametrize(
-    ("draw", "warnings"),
-    [
-        (lambda: random.Random(0).random(), ["same task"]),
-        (random.Random(0).random, ["differ in `secret`"]),
-        (lambda: randrange(10**9), []),
-    ],
-)
-def test_tasks_that_vary_wrongly_get_one_warning(caplog, draw, warnings):
-    class Drawing:
-        def reset(self, **columns):
-            self.secret = draw()
+@pytest.mark.parametrize("cls", [Local, PartlyAsync])
+def test_plain_methods_run_in_the_calling_thread_by_default(cls):
+    assert act_in_both(set_signal_handler, cls) == ["None"] * 2
+    assert act_in_both(lambda: asyncio.run(asyncio.sleep(0, "ran")), cls) == ["ran"] * 2
 
-    loaded = load_environment(Drawing)
-    for seed in range(10):
-        with contextlib.closing(loaded.start(ROWS, [seed] * 2)) as batch:
-            batch.reset()
-            loaded.task_check.add_group(batch.episodes)
-    assert all(part in message for part, message in zip(warnings, caplog.messages, strict=True))
+
+@pytest.mark.parametrize("base", [Local, PartlyAsync, Threaded])
+def test_an_interrupt_closes_every_instance(base):
+    closed = []
+
+    class Closing(base):
+        def close(self):
+            closed.append(self)
+
+    with pytest.raises(KeyboardInterrupt):
+        act_in_both(Mock(side_effect=[KeyboardInterrupt, None]), Closing)
+    assert len(closed) == 3
+
+
+@pytest.mark.parametrize("kind", [np.bool_, np.atleast_1d, torch.tensor, int])
+@pytest.mark.parametrize("place", ["attribute", "slot", "property"])
+def test_any_flag_ends_an_episode(kind, place):
+    class Game:
+        if place == "slot":
+            __slots__ = ("done",)
+        if place == "property":
+            done = property(lambda self: self._over, lambda self, value: setattr(self, "_over", value))
+
+        def reset(self, **columns):
+            self.done = kind(False)
+
+        def respond(self, text):
+            self.done = kind(text == "stop")
+            return "Go on."
+
+    batch = load_environment(Game).start(ROWS, SEEDS)
+    batch.reset()
+    assert list(batch.reply({0: {"content": "stop"}, 1: {"content": "more"}})) == [1]
+
+
+@pytest.mark.parametrize(
+    ("done", "reason"), [(["a task"], "list"), (np.ones(2), "ambiguous"), (property(lambda self: self.typo), "typo")]
+)
+def test_a_done_that_is_no_flag_is_refused(done, reason):
+    with pytest.raises(RewardError, match=reason):
+        act_in_both(int, type("Game", (Local,), {"done": done}))
+
+
+def test_a_tool_may_be_cached_or_named_done_and_return_numpy_numbers():
+    class Game(Local):
+        @staticmethod
+        @cache
+        def done() -> str:
+            """Count the finished tasks."""
+            return [np.int64(3)]
+
+    batch = load_environment(partial(Game, int)).start(ROWS, SEEDS)
+    assert replies(batch, call("done")) == [[3]]
+
+
+@pytest.mark.parametrize(
+    ("cls", "cpu_seconds", "model_seconds", "num_warnings"),
+    [(Local, 0, 1, 1), (PartlyAsync, 0, 1, 1), (Local, 10, 1, 0), (Local, 0, 30, 0), (Threaded, 0, 1, 0)],
+)
+def test_a_run_that_mostly_waits_names_the_setting(monkeypatch, caplog, cls, cpu_seconds, model_seconds, num_warnings):
+    clocks = {"wall": 0, "cpu": 0}
+    monkeypatch.setattr(concurrency, "monotonic", lambda: clocks["wall"])
+    monkeypatch.setattr(concurrency, "thread_time", lambda: clocks["cpu"])
+
+    def act():
+        clocks["wall"] += 10
+        clocks["cpu"] += cpu_seconds
+
+    with contextlib.closing(load_environment(partial(cls, act)).start(ROWS, SEEDS)) as batch:
+        for _ in range(3):
+            clocks["wall"] += model_seconds
+            answer(batch, {0: [call("act")], 1: [call("act")]})
+    assert caplog.text.count("max_concurrency") == num_warnings
 
 
 @pytest.mark.parametrize(("status", "tool_calls", "reward_calls"), [(429, 7, 7), (500, 1, 7), (401, 1, 1)])

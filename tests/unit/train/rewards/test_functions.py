@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 import textwrap
@@ -12,11 +13,13 @@ import numpy as np
 import pytest
 import torch
 
+from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards import functions
 from sentinel_market.train.rewards.functions import call_function, load_function
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.interrupts import interruptible
 
 ROWS = [
     RewardRow(prompt=f"q{line}", columns={"answer": answer}, location=f"train.jsonl, line {line}")
@@ -209,3 +212,69 @@ def test_a_completion_in_an_error_cannot_steer_the_terminal(score):
 def test_a_function_can_use_signals(score):
     body = "signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)); return [1] * 3"
     assert score(f"import signal\ndef f(**_): {body}") == [1] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("file", "method"), [("pooled_reward.py", "forkserver"), ("verifier.py", "spawn"), ("users_pool/code.py", "spawn")]
+)
+def test_a_file_can_use_a_process_pool(tmp_path, monkeypatch, file, method):
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    (tmp_path / "users_pool").mkdir()
+    (tmp_path / "users_pool" / "__init__.py").touch()
+    text = f"""
+        from concurrent.futures import ProcessPoolExecutor
+        from multiprocessing import get_context
+        def measure(text):
+            return len(text)
+        def f(completions, **kwargs):
+            with ProcessPoolExecutor(1, get_context({method!r})) as pool:
+                return list(pool.map(measure, completions))
+    """
+    (tmp_path / file).write_text(textwrap.dedent(text))
+    assert call_function(load_function(tmp_path / file, "f"), ROWS, COMPLETIONS) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("order", [("game", "judge"), ("judge", "game")])
+def test_a_sibling_imports_no_second_copy_of_a_file(tmp_path, monkeypatch, order):
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    prefix = f"first_{order[0]}"
+    (tmp_path / f"{prefix}_game.py").write_text("class Game: pass")
+    (tmp_path / f"{prefix}_judge.py").write_text(f"from {prefix}_game import Game")
+    first, second = (load_function(tmp_path / f"{prefix}_{name}.py", "Game") for name in order)
+    assert first is second
+
+
+def test_a_forked_child_does_not_inherit_the_runs_handler_of_sigterm():
+    own_handler = signal.getsignal(signal.SIGTERM)
+    with interruptible():
+        child = os.fork()
+        if not child:
+            os._exit(signal.getsignal(signal.SIGTERM) != own_handler)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_a_function_can_pickle_its_keywords(score):
+    assert score("import pickle\ndef f(**kwargs): return [bool(pickle.dumps(kwargs))] * 3") == [1] * 3
+
+
+def test_a_function_and_a_step_each_keep_their_settings_of_torch():
+    def read_settings():
+        return torch.are_deterministic_algorithms_enabled(), torch.is_grad_enabled(), torch.get_default_dtype()
+
+    def reward(**_):
+        seen.append(read_settings())
+        torch.set_grad_enabled(False)
+        torch.set_default_dtype(torch.float64)
+        torch.set_num_threads(2)
+        return [0] * 3
+
+    seen = []
+    with class_settings(1):  # This block only restores the settings for later tests.
+        torch.set_deterministic_debug_mode("default")
+        with class_settings(1):
+            for _ in range(2):
+                call_function(reward, ROWS, COMPLETIONS)
+                assert read_settings() == (True, True, torch.float32)
+                assert torch.get_num_threads() == 1
+    assert seen == [(False, True, torch.float32), (False, False, torch.float64)]

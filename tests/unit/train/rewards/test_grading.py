@@ -49,7 +49,7 @@ def test_a_failed_function_keeps_the_steps_and_the_corrected_run_ends_like_an_un
     assert read_record(Path("b")).steps == 2
 
     steps_seen[:] = [0] * 10
-    resumed = sentinel_market.tune("base", ROWS, rewards=[(reward, 2)], metrics=[code_points], out="c", **GRPO)
+    resumed = sentinel_market.tune("base", ROWS, rewards=[(reward, 2)], metrics=[code_points], out="b", **GRPO)
     assert len(steps_seen) == 11
     assert resumed.record.checkpoint == undisturbed.record.checkpoint
     (metric,) = resumed.record.metrics
