@@ -30,17 +30,19 @@ def split_reasoning(completion: str, prompt: str = "") -> Response:
     opened = _OPENED.search(prompt)
     text = (opened[0] if opened else "") + completion
     if CHANNEL in text:
-        messages = [message.partition(MESSAGE) for message in text.split(CHANNEL)[1:]]
-        *thoughts, last = (content.partition(END)[0] for _, _, content in messages)
-        if messages[-1][0].startswith("final"):
-            return _stripped("\n".join(thoughts), last)
-        return _stripped("\n".join([*thoughts, last]), "")
+        contents = []
+        for message in text.split(CHANNEL)[1:]:
+            channel, _, body = message.partition(MESSAGE)
+            contents.append(body.partition(END)[0])
+        answer = contents.pop() if channel.startswith("final") else ""  # Only the last message can be the answer.
+        return _stripped("\n".join(contents), answer)
     text = text.removesuffix(END)
     for start, end in THINK_BLOCKS.items():
         if start in text or end in text:
             reasoning, _, answer = text.rpartition(end)
-            if start in answer:
-                reasoning, answer = text, ""
+            if start in answer:  # The last thought is unfinished.
+                reasoning = text
+                answer = ""
             return _stripped(reasoning.replace(start, "").replace(end, ""), answer)
     return Response("", text)
 

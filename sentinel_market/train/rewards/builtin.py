@@ -47,8 +47,12 @@ def score_builtin(reward: Reward, completion: Completion, references: Sequence[s
     compare = _COMPARISONS.get(reward.kind)
     if compare is None:
         return 1.0
-    readable = [reference for reference in references or [""] if not check_reference(reward, reference)]
-    return float(max((compare(answer, _expected(reward, reference)) for reference in readable), default=0))
+    best = 0.0
+    for reference in references or [""]:  # A reward with its own `text` needs no reference.
+        problem = check_reference(reward, reference)
+        if not problem:
+            best = max(best, compare(answer, _expected(reward, reference)))
+    return float(best)
 
 
 def check_reference(reward: Reward, reference: str) -> str:
@@ -60,9 +64,12 @@ def check_reference(reward: Reward, reference: str) -> str:
         return "it is empty"
     if reward.kind == "number":
         # With several numbers, as in "(2, 3)", the last one is probably not the answer.
-        num_numbers = len(_NUMBER.findall(_plain_numbers(expected).rpartition("\n")[2]))
-        if num_numbers != 1:
-            return f"its last line has {'several numbers' if num_numbers else 'no number'}"
+        last_line = _plain_numbers(expected).rpartition("\n")[2]
+        num_numbers = len(_NUMBER.findall(last_line))
+        if num_numbers == 0:
+            return "its last line has no number"
+        if num_numbers > 1:
+            return "its last line has several numbers"
         if _last_number(expected) is None:
             return "it is an expression, which needs the reward math"
     if reward.kind == "math":
@@ -111,8 +118,10 @@ def _expected(reward: Reward, reference: str) -> str:
 
 def _plain_numbers(text: str) -> str:
     """Return the last box, or else the whole text, with its fractions and minus signs in plain ASCII."""
-    text = re.sub(r"(?<=[0-9])(\{,\}|,\\!|\\,)", ",", re.sub("[\u2212\u2013]", "-", unbox(text)))
-    return re.sub("(?<=[0-9]) (?=[0-9]+/[0-9])", "+", _LATEX_FRACTION.sub(r"\1/\2", text))  # "1 1/2" is a sum.
+    text = re.sub("[\u2212\u2013]", "-", unbox(text))
+    text = re.sub(r"(?<=[0-9])(\{,\}|,\\!|\\,)", ",", text)  # These are LaTeX's thousands separators.
+    text = _LATEX_FRACTION.sub(r"\1/\2", text)
+    return re.sub("(?<=[0-9]) (?=[0-9]+/[0-9])", "+", text)  # "1 1/2" is a sum.
 
 
 def _last_number(text: str) -> tuple[Decimal, str] | None:
@@ -122,7 +131,8 @@ def _last_number(text: str) -> tuple[Decimal, str] | None:
     if not numbers:
         return None
     last = numbers[-1]
-    if _BEFORE_OPERAND.search(text[: last.start()][-_OPERATOR_CHARACTERS:]) or _AFTER_OPERAND.match(text, last.end()):
+    before = text[: last.start()]
+    if _BEFORE_OPERAND.search(before[-_OPERATOR_CHARACTERS:]) or _AFTER_OPERAND.match(text, last.end()):
         return None
     sign, digits, denominator = last.groups("")
     return Decimal(sign[:1] + digits.replace(",", "")), denominator
@@ -143,7 +153,8 @@ def _is_same_math(answer: str, expected: str) -> bool:
 
 def _has_words(answer: str, expected: str) -> bool:
     """Compare whole words and numbers, so that neither "12" nor "1.5" contains "1"."""
-    words, expected_words = (" ".join(_WORD.findall(text.lower())) for text in (answer, expected))
+    words = " ".join(_WORD.findall(answer.lower()))
+    expected_words = " ".join(_WORD.findall(expected.lower()))
     return f" {expected_words} " in f" {words} "
 
 
@@ -172,7 +183,8 @@ def _read_fields(text: str) -> dict[tuple[str, ...], object]:
     if not text.startswith(("{", "[")) or text.count("{") + text.count("[") > MAX_JSON_CONTAINERS:
         return {}
     try:  # `int` refuses NaN and Infinity.
-        return dict(_flatten(json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)))
+        value = json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)
+        return dict(_flatten(value))
     except (ValueError, ArithmeticError):
         return {}
 

@@ -48,7 +48,9 @@ class CallError(Exception):
 
 def make_keywords(rows: Sequence[RewardRow], completions: Sequence[Completion]) -> Keywords:
     """Return TRL's keywords that have a cell for each completion."""
-    keywords: Keywords = {name: [row.columns.get(name) for row in rows] for name in _column_names(rows)}
+    keywords: Keywords = {}
+    for name in _column_names(rows):
+        keywords[name] = [row.columns.get(name) for row in rows]
     turns = [_as_turn(row, completion) for row, completion in zip(rows, completions, strict=True)]
     keywords["prompts"] = [prompt for prompt, _ in turns]
     keywords["completions"] = [completion for _, completion in turns]

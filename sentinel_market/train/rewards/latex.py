@@ -79,7 +79,8 @@ def inside_braces(text: str) -> str:
 
 def unbox(text: str) -> str:
     r"""Return the content of the last `\boxed{}`, "" if it is not closed, or the whole text if it has no box."""
-    _, box, rest = re.sub(r"\\(boxed|fbox) ?\{", r"\\boxed{", text).rpartition(r"\boxed{")
+    normalized = re.sub(r"\\(boxed|fbox) ?\{", r"\\boxed{", text)
+    _, box, rest = normalized.rpartition(r"\boxed{")
     return inside_braces(rest) if box else text
 
 
@@ -110,15 +111,20 @@ def _tokenize(text: str) -> list[str]:
     """Split an answer into TeX's tokens: commands and single characters."""
     if _THOUSANDS.fullmatch(text):
         text = text.replace(",", "")
-    return _TOKEN.findall(_BRACED_TOKEN.sub(r" \1 ", _FONT.sub(r" \1 ", text)))
+    text = _FONT.sub(r" \1 ", text)
+    text = _BRACED_TOKEN.sub(r" \1 ", text)
+    return _TOKEN.findall(text)
 
 
 def _canonical(tokens: list[str]) -> str:
     """Return a text that equivalent answers share. Order matters in tuples and intervals, but not in lists and sets."""
-    for separator, arrange in ((",", sorted), (r"\cup", sorted), ("=", list), ("&", list)):
+    for separator in (",", r"\cup", "=", "&"):
         parts = _split(tokens, separator)
         if len(parts) > 1:
-            return "<" + separator.join(arrange(map(_canonical, parts))) + ">"
+            items = [_canonical(part) for part in parts]
+            if separator in (",", r"\cup"):
+                items.sort()
+            return "<" + separator.join(items) + ">"
     if tokens[:1] == [r"\{"] and tokens[-1] == r"\}":
         return _canonical(tokens[1:-1])
     if tokens and tokens[0] in _OPENING and tokens[-1] in _CLOSING:
@@ -132,7 +138,8 @@ def _canonical(tokens: list[str]) -> str:
     if mixed:
         tokens = _TOKEN.findall(mixed.expand(r"\1(\2+\3)"))
     try:
-        return str(_sum(deque([*tokens, ""]), end="").quantize(_PLACES) + 0)  # Adding 0 removes the sign of -0.
+        value = _sum(deque([*tokens, ""]), end="")
+        return str(value.quantize(_PLACES) + 0)  # Adding 0 removes the sign of -0.
     except (ArithmeticError, IndexError, ValueError):
         return " ".join(tokens)
 
@@ -169,7 +176,10 @@ def _product(tokens: deque[str]) -> Decimal:
     value = _power(tokens)
     while tokens[0] in ("*", "/", "(", r"\sqrt") or _SYMBOL.fullmatch(tokens[0]):
         operator = tokens.popleft() if tokens[0] in ("*", "/") else "*"
-        value = value / _power(tokens) if operator == "/" else value * _power(tokens)
+        if operator == "/":
+            value /= _power(tokens)
+        else:
+            value *= _power(tokens)
     return value
 
 
@@ -177,7 +187,7 @@ def _power(tokens: deque[str]) -> Decimal:
     digits = ""
     while tokens[0] in _DIGITS:
         digits += tokens.popleft()
-    value = +Decimal(digits) if digits else _argument(tokens)
+    value = +Decimal(digits) if digits else _argument(tokens)  # The unary plus applies the limits of `_ARITHMETIC`.
     if tokens[0] != "^":
         return value
     tokens.popleft()
@@ -197,7 +207,8 @@ def _argument(tokens: deque[str]) -> Decimal:
         return _argument(tokens).sqrt()
     if _SYMBOL.fullmatch(token):
         # Each symbol gets a fixed pseudorandom value from 1 to 2.
-        return 1 + Decimal(int.from_bytes(hashlib.sha256(token.encode()).digest()[:16])) / 2**128
+        digest = hashlib.sha256(token.encode()).digest()
+        return 1 + Decimal(int.from_bytes(digest[:16])) / 2**128
     if token not in _DIGITS:
         raise ValueError(token)
     return Decimal(token)
