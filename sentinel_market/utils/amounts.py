@@ -45,7 +45,8 @@ def parse_amount(text: str, decimals: int | None = None) -> int:
     match = re.fullmatch(r"(\d{1,39})(?:\.(\d{1,39}))?", text, re.ASCII)
     if match is None:
         raise ValueError(f"{text!r} is not an amount such as 12.5")
-    integer_part, fraction = match[1], (match[2] or "").rstrip("0")
+    integer_part = match[1]
+    fraction = (match[2] or "").rstrip("0")
     if len(fraction) > decimals:
         raise ValueError(f"{text} is too fine for a currency with {decimals} decimals")
     return int(integer_part + fraction.ljust(decimals, "0"))
@@ -70,7 +71,10 @@ def brief_amount(amount: int, *, is_needed: bool = False) -> str:
 
     It is rounded down, so that a holder can spend all of it. With `is_needed` it is rounded up, so that it is enough.
     """
-    step: int = 10 ** max(0, min(_in_use.decimals - 6, len(str(amount)) - 4))
+    digits_beyond_six_decimals = _in_use.decimals - 6
+    digits_beyond_four_significant = len(str(amount)) - 4
+    dropped_digits = max(0, min(digits_beyond_six_decimals, digits_beyond_four_significant))
+    step: int = 10**dropped_digits
     if is_needed:
         amount += step - 1
     return exact_amount(amount // step * step)
@@ -84,4 +88,5 @@ def show_amount(amount: int, *, unit: bool = True) -> str:
     number = Decimal(format_amount(amount))
     # `adjusted()` is the exponent of the first significant digit: -3 for 0.0012, which then gets 4 places.
     places = max(2, 1 - number.adjusted())
-    return f"{number:.{places}f} {_in_use.symbol}" if unit else f"{number:.{places}f}"
+    text = f"{number:.{places}f}"
+    return f"{text} {_in_use.symbol}" if unit else text

@@ -103,7 +103,8 @@ def write_atomically(path: Path, *parts: str | bytes | memoryview) -> None:
     partial = path.with_name(f".{path.name}.new")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as out:
+        descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        with os.fdopen(descriptor, "wb") as out:
             for part in parts:
                 out.write(part.encode() if isinstance(part, str) else part)
             out.flush()
@@ -140,7 +141,8 @@ def lock_file(
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(path, mode=0o600, thread_local=False, preserve_lock_file=True)
     try:
-        acquired = lock.acquire(blocking=refusal is None, cancel_check=None if stopping is None else stopping.is_set)
+        cancel_check = None if stopping is None else stopping.is_set
+        acquired = lock.acquire(blocking=refusal is None, cancel_check=cancel_check)
     except Timeout:
         if refusal is None:
             raise StoppedError("the program is stopping") from None

@@ -113,7 +113,7 @@ def _serve(requests: Connection) -> None:
     wakeup, alarm = socket.socketpair()
     alarm.setblocking(False)
     signal.set_wakeup_fd(alarm.fileno())
-    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # Only a signal with a handler wakes the loop up.
     children: dict[int, Connection] = {}
     try:
         while True:

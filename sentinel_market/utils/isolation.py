@@ -50,7 +50,10 @@ _POLL_SECONDS: Final = 0.2
 _EXIT_SECONDS: Final = 5.0
 _CRASHED: Final = "its process has crashed, or was killed"
 _PART_HEADER: Final = struct.Struct("qq")
-"""The size of a message's part, and its offset in the file that follows. With -1, its bytes follow instead."""
+"""The size of a message's part, and its offset in a file whose descriptor follows.
+
+An offset of -1 means that the part's bytes follow instead.
+"""
 
 _launcher_lock = threading.Lock()
 _launcher: ForkServer | None = None
@@ -96,7 +99,8 @@ class ChildProcess:
         except (OSError, EOFError):
             raise ProcessFailedError(_CRASHED) from None
         if error_class is not None:
-            raise error_class.__new__(error_class, result)  # Some errors' `__init__` takes other arguments.
+            # This skips `__init__`, which in some classes takes other arguments than the message.
+            raise error_class.__new__(error_class, result)
         return result
 
     def require_running(self) -> None:
@@ -255,6 +259,7 @@ def _run_child(connection: socket.socket) -> NoReturn:
         end_startup()
         connection.settimeout(None)
         while True:
+            # No variable holds the request or the reply, so their tensors are freed before the next call.
             _send(connection, _call(*_receive(connection)))
     finally:
         os._exit(0)

@@ -36,7 +36,9 @@ _open_files: dict[range, int] = {}  # The descriptor of each large map, by the m
 def read_mapped(path: Path) -> Blob:
     """Return the contents of a file, which may be deleted or replaced afterwards, but not overwritten."""
     with path.open("rb") as file:
-        return file.read() if path.stat().st_size < _MIN_MAPPED_BYTES else map_file(file.fileno())
+        if path.stat().st_size < _MIN_MAPPED_BYTES:
+            return file.read()
+        return map_file(file.fileno())
 
 
 @disk_errors()
@@ -48,7 +50,8 @@ def join_blob(parts: Iterable[Blob]) -> Blob:
     Raises:
         DiskError: The disk is full or broken.
     """
-    start, parts = bytearray(), iter(parts)
+    start = bytearray()
+    parts = iter(parts)  # `writelines` must go on where the loop has stopped.
     for part in parts:
         if len(start) + len(part) >= LARGE_BYTES:
             with _open_unnamed_file() as file:
@@ -98,7 +101,7 @@ def write_or_link(path: Path, blob: Blob) -> None:
 def _open_unnamed_file() -> BinaryIO:
     folder = cache_folder()  # The folder of temporary files is often in RAM.
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with suppress(AttributeError, OSError):  # Unlike a `TemporaryFile`, Linux's own kind can get a name later.
+    with suppress(AttributeError, OSError):  # Unlike a `TemporaryFile`, this file can get a name later.
         return os.fdopen(os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600), "wb")
     return tempfile.TemporaryFile(dir=folder)
 

@@ -47,8 +47,11 @@ def _list_free_bytes(mount: Path, path: str, names: tuple[str, str, str]) -> lis
     free = [sys.maxsize]
     for group in (own_group, *own_group.parents):
         with suppress(OSError, ValueError, KeyError):  # This group has no limit.
-            limit, usage = (int((mount / group / name).read_text()) for name in (limit_file, usage_file))
-            stat = dict(line.split() for line in (mount / group / "memory.stat").read_text().splitlines())
+            folder = mount / group
+            limit = int((folder / limit_file).read_text())
+            usage = int((folder / usage_file).read_text())
+            stat_lines = (folder / "memory.stat").read_text().splitlines()
+            stat = dict(line.split() for line in stat_lines)
             # The kernel can reclaim the page cache, so it counts as free, as it does in the host's figure.
             cache = int(stat[f"{prefix}inactive_file"]) + int(stat[f"{prefix}active_file"])
             free.append(max(0, min(limit, limit - usage + cache)))

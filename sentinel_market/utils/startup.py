@@ -19,7 +19,8 @@ def speed_up_imports() -> None:
     modules: dict[str, Any] = sys.modules
     modules.setdefault("bitsandbytes", None)
     # torch and transformers create a million objects that live until the exit. Each full collection visits them all.
-    gc.set_threshold(*gc.get_threshold()[:2], _COLLECTIONS_PER_FULL_COLLECTION)
+    young_threshold, middle_threshold, _ = gc.get_threshold()
+    gc.set_threshold(young_threshold, middle_threshold, _COLLECTIONS_PER_FULL_COLLECTION)
     atexit.register(gc.freeze)
 
 

@@ -139,7 +139,8 @@ class Supervisor:
 
     def _fork(self, program: Program) -> Connection:
         """Run a program in a new child, and return the status pipe of `ForkServer.fork`."""
-        return self._server.fork(partial(_exec, program))[1]
+        _, status = self._server.fork(partial(_exec, program))
+        return status
 
     @contextmanager
     def _reporting_errors(self) -> Iterator[None]:
@@ -159,7 +160,8 @@ def read_tail(log_file: Path, num_lines: int) -> list[str]:
     """Return the last lines of a log that are not empty, in a form that is safe to print."""
     if not log_file.exists():
         return []
-    text = log_file.read_bytes()[-_TAIL_BYTES:].decode(errors="replace").replace("\0", "")
+    tail = log_file.read_bytes()[-_TAIL_BYTES:]
+    text = tail.decode(errors="replace").replace("\0", "")
     lines = [line for line in text.splitlines() if line.strip()]
     return [escape_controls(line) for line in lines[-num_lines:]]
 

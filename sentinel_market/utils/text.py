@@ -12,7 +12,9 @@ def decode_text(data: bytes) -> str:
     Raises:
         UnicodeDecodeError: The bytes are not text in that encoding.
     """
-    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return data.decode("utf-16")
+    return data.decode("utf-8-sig")
 
 
 def escape_controls(text: str) -> str:
@@ -46,7 +48,9 @@ def describe_shortage(resource: str, needed: int, available: int) -> str:
 
 def format_speed(flops: float) -> str:
     """Return a speed in TFLOP/s, or in GFLOP/s below 10 TFLOP/s."""
-    return f"{flops / 1e12:,.0f} TFLOP/s" if flops >= 1e13 else f"{flops / 1e9:,.0f} GFLOP/s"
+    if flops >= 1e13:
+        return f"{flops / 1e12:,.0f} TFLOP/s"
+    return f"{flops / 1e9:,.0f} GFLOP/s"
 
 
 def short_address(address: str) -> str:
@@ -56,7 +60,8 @@ def short_address(address: str) -> str:
 
 def format_count(number: int, noun: str) -> str:
     """Return a phrase such as "1 step" or "1,200 steps"."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+    ending = "" if number == 1 else "s"
+    return f"{number:,} {noun}{ending}"
 
 
 def shorten(text: str, limit: int = 200) -> str:

@@ -25,6 +25,8 @@ class Throttle:
             return
         with self._lock:
             now = time.monotonic()
-            self._free_at = max(self._free_at, now - _BURST_SECONDS) + 8 * num_bytes / self._bits_per_second
+            start = max(self._free_at, now - _BURST_SECONDS)
+            duration = 8 * num_bytes / self._bits_per_second
+            self._free_at = start + duration
             seconds = self._free_at - now
         time.sleep(max(0, seconds))

@@ -27,7 +27,8 @@ class RewardRow:
 
     def with_columns(self, names: Collection[str]) -> RewardRow:
         """Return a copy that has all these columns. Missing cells are None."""
-        return replace(self, columns=self.columns | dict.fromkeys(sorted(set(names) - self.columns.keys())))
+        missing = sorted(set(names) - self.columns.keys())
+        return replace(self, columns=self.columns | dict.fromkeys(missing))
 
     def to_bytes(self) -> bytes:
         """Return the row as JSON."""

@@ -1,7 +1,7 @@
 """The tokenized dataset of a run as one file, with a training and a validation split.
 
 `data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine. A large corpus
-has most of its training rows in `data.shards`, which are fetched when a batch needs them.
+has most of its training rows in `shards`, which are fetched when a batch needs them.
 
 A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
 of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
@@ -34,7 +34,6 @@ from sentinel_market.utils.errors import ConfigError
 
 IGNORED: Final = -100
 """The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
-_PARTS = ("train", "validation")
 _REWARD_DATA: Final = TypeAdapter(
     tuple[Sequence[bytes], Sequence[bytes], Vocabulary],
     config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
@@ -65,17 +64,20 @@ class Sequences:
     def lengths(self) -> Tensor:
         """Return each row's length, without the padding after its last target: int64, shape [n]."""
         # In each reversed row, the index of the first target is the number of padding positions.
-        return self.targets.shape[1] - (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
+        padding = (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
+        return self.targets.shape[1] - padding
 
     def prompt(self, row: int) -> list[int]:
         """Return the token ids of a row that is a prompt."""
-        length = int((self.targets[row] != IGNORED).nonzero()[-1]) + 1
+        target_positions = (self.targets[row] != IGNORED).nonzero()
+        length = int(target_positions[-1]) + 1
         return self.tokens[row, :length].tolist()
 
     def find_problem(self, seq_len: int, vocab_size: int) -> str:
         """Return the first problem with untrusted shapes, masks or token ids, or "" if they are valid."""
+        expected_shape = (*self.tokens.shape[:1], seq_len)  # An untrusted tensor may have no dimension at all.
         for rows in (self.tokens, self.targets):
-            if rows.dtype != torch.int32 or rows.shape != (*self.tokens.shape[:1], seq_len) or not rows.numel():
+            if rows.dtype != torch.int32 or rows.shape != expected_shape or not rows.numel():
                 return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"
         has_target = self.targets != IGNORED
         if not has_target.any(dim=1).all():
@@ -95,7 +97,7 @@ class Corpus:
         vocabulary: If the sequences are prompts, the tokenizer that decodes their completions.
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
-        read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
+        read_shard: Returns the rows of the shard with a digest. `steps.inputs.read_corpus` sets it.
         validation_sources: In a mixture, the index of each validation row's source: int64, shape [n].
     """
 
@@ -124,7 +126,8 @@ class Corpus:
         assert self.read_shard is not None
         rows_per_shard = shard_rows(self.seq_len)
         num_shards = len(self.shards)
-        tokens, targets = [], []
+        tokens = []
+        targets = []
         # `self.train` acts as one more shard, which may be longer than the others.
         for index, run in groupby(rows, key=lambda row: min(row // rows_per_shard, num_shards)):
             part = self.train if index == num_shards else self.read_shard(self.shards[index])
@@ -173,7 +176,7 @@ class Corpus:
 
     @classmethod
     def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
-        """Read an untrusted file. `engine.inputs.read_corpus` also checks the objective's requirements.
+        """Read an untrusted file. `steps.inputs.read_corpus` also checks the objective's requirements.
 
         Raises:
             ConfigError: The file is damaged, or does not match `seq_len` or `vocab_size`.
@@ -181,10 +184,11 @@ class Corpus:
         start = DIGEST_BYTES * num_shards
         try:
             named = safetensors.torch.load(data[start:])
-            train, validation = (Sequences(named[f"{part}.tokens"], named[f"{part}.targets"]) for part in _PARTS)
+            train = Sequences(named["train.tokens"], named["train.targets"])
+            validation = Sequences(named["validation.tokens"], named["validation.targets"])
         except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"the run's data cannot be read ({error!r:.100}); prepare it again") from None
-        for name, part in zip(_PARTS, (train, validation), strict=True):
+        for name, part in (("train", train), ("validation", validation)):
             forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
             if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
                 continue  # The run has no validation set.
@@ -192,10 +196,7 @@ class Corpus:
             if problem:
                 raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
         sources = named.get("validation.sources")
-        if sources is not None and not (
-            (sources.dtype, sources.shape) == (torch.int64, (len(validation),))
-            and sources.equal(sources % MAX_SOURCE_CURVES)
-        ):
+        if sources is not None and not _are_source_indices(sources, len(validation)):
             raise ConfigError("the run's data does not name one source for each validation row; prepare it again")
         return cls(
             train,
@@ -204,6 +205,13 @@ class Corpus:
             shards=split_digests(data[:start]),
             validation_sources=sources,
         )
+
+
+def _are_source_indices(sources: Tensor, num_rows: int) -> bool:
+    if sources.dtype != torch.int64 or sources.shape != (num_rows,):
+        return False
+    is_in_range = (sources >= 0) & (sources < MAX_SOURCE_CURVES)
+    return bool(is_in_range.all())
 
 
 def mix_sequences(parts: Sequence[Sequences]) -> tuple[Sequences, Tensor]:
@@ -215,7 +223,8 @@ def mix_sequences(parts: Sequence[Sequences]) -> tuple[Sequences, Tensor]:
     order = places.argsort(stable=True)
     tokens = torch.cat([part.tokens for part in parts])
     targets = torch.cat([part.targets for part in parts])
-    sources = torch.repeat_interleave(torch.tensor(list(map(len, parts))))
+    lengths = torch.tensor([len(part) for part in parts])
+    sources = torch.arange(len(parts)).repeat_interleave(lengths)
     return Sequences(tokens[order], targets[order]), sources[order]
 
 
@@ -253,5 +262,7 @@ def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
     has_mark = tokens < 0
     in_second = has_mark.cummax(dim=1).values
     has_target = targets != IGNORED
-    both_have_targets = (has_target & ~in_second).any(dim=1) & (has_target & in_second).any(dim=1)
-    return bool((both_have_targets & (has_mark.count_nonzero(dim=1) == 1)).all())
+    first_has_target = (has_target & ~in_second).any(dim=1)
+    second_has_target = (has_target & in_second).any(dim=1)
+    has_two_documents = has_mark.count_nonzero(dim=1) == 1
+    return bool((has_two_documents & first_has_target & second_has_target).all())

@@ -32,7 +32,10 @@ PARALLEL_DOWNLOADS: Final = 16
 """This many shards are downloaded at a time, because an update of local steps can read hundreds."""
 _CACHED_SHARDS: Final = 16
 _MAX_KEPT_SHARDS: Final = 32
-"""The rows of this many shards stay in the corpus's own file, so that a lie cannot spare all rows of the loss check."""
+"""Up to this many shards' rows stay in the corpus's own file, from which the loss check draws its rows.
+
+With only a few rows there, a cheat could harm the model on all other data and still pass that check.
+"""
 
 
 class ShardError(ConfigError):
@@ -67,7 +70,7 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
     _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
     with tempfile.TemporaryFile(dir=_folder()) as spill, tempfile.TemporaryDirectory(dir=_folder()) as staging:
         for block in blocks:
-            spill.write(np.stack([block.tokens, block.targets], axis=1).astype("<i4", copy=False).data)
+            spill.write(_encode(block))
             if spill.tell() > MAX_SHARDS * size * row_bytes:
                 raise ConfigError(
                     f"the data has more than {MAX_SHARDS * size * seq_len:,} tokens; pass a smaller --tokens"
@@ -76,7 +79,8 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
         # Unlike NumPy's newer generators, this one gives the same numbers in every version.
         order = np.random.RandomState(seed % 2**32).permutation(spill.tell() // row_bytes)
         num_full = len(order) // size
-        num_sharded = max(0, num_full - 1 - min(num_full // 16, _MAX_KEPT_SHARDS)) * size
+        num_kept = 1 + min(num_full // 16, _MAX_KEPT_SHARDS)
+        num_sharded = max(0, num_full - num_kept) * size
 
         digests = []
         path = Path(staging) / "shards"
@@ -86,7 +90,8 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
                 file.write(shard)
                 digests.append(digest_blob(shard))
         path.replace(_shard_file(digests))
-        return tuple(digests), _decode(_read_rows(spill, order[num_sharded:], row_bytes), seq_len)
+        remaining = _read_rows(spill, order[num_sharded:], row_bytes)
+        return tuple(digests), _decode(remaining, seq_len)
 
 
 def open_local_shards(corpus: Corpus) -> Fetch:
@@ -145,6 +150,12 @@ def _read_rows(file: BinaryIO, rows: Iterable[int], row_bytes: int) -> bytes:
     return b"".join(os.pread(file.fileno(), row_bytes, int(row) * row_bytes) for row in rows)
 
 
+def _encode(block: Sequences) -> memoryview:
+    rows = np.stack([block.tokens, block.targets], axis=1)
+    return rows.astype("<i4", copy=False).data
+
+
 def _decode(data: Blob, seq_len: int) -> Sequences:
-    rows = torch.from_numpy(np.frombuffer(data, "<i4").astype(np.int32)).view(-1, 2, seq_len)
+    values = np.frombuffer(data, "<i4").astype(np.int32)
+    rows = torch.from_numpy(values).view(-1, 2, seq_len)
     return Sequences(rows[:, 0], rows[:, 1])

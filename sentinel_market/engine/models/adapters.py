@@ -52,9 +52,8 @@ def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -
             # peft would copy a 16-bit input to the adapter's fp32, and autocast would copy it back.
             module.cast_input_dtype_enabled = False
     if model.trainable_tokens:
-        transformer.peft_config["default"].trainable_token_indices = _add_token_rows(
-            transformer, list(model.trainable_tokens)
-        )
+        token_indices = _add_token_rows(transformer, list(model.trainable_tokens))
+        transformer.peft_config["default"].trainable_token_indices = token_indices
 
 
 def get_experts(module: nn.Module) -> list[Any]:
@@ -79,7 +78,7 @@ def _list_projections(layers: nn.ModuleList) -> list[str]:
 def _add_token_rows(transformer: Any, tokens: list[int]) -> dict[str, list[int]]:
     """Add `TOKEN_ROWS` to the embedding and the head. Return the matching `trainable_token_indices` for `peft`.
 
-    The trainable-tokens layer in `peft` copies the whole embedding table in each pass. So `engine.tokens` uses these
+    The trainable-tokens layer in `peft` copies the whole embedding table in each pass. So `layers.tokens` uses these
     rows instead.
     """
     embedding = transformer.get_input_embeddings()
@@ -92,4 +91,9 @@ def _add_token_rows(transformer: Any, tokens: list[int]) -> dict[str, list[int]]
     embedding.register_parameter(TOKEN_ROWS, rows)
     head.register_parameter(TOKEN_ROWS, rows if is_tied else nn.Parameter(torch.empty_like(rows)))
     tables = [embedding] if is_tied else [embedding, head]
-    return {name.rpartition(".")[2]: tokens for name, module in transformer.named_modules() if module in tables}
+    token_indices = {}
+    for path, module in transformer.named_modules():
+        if module in tables:
+            name = path.rpartition(".")[2]
+            token_indices[name] = tokens
+    return token_indices

@@ -106,14 +106,18 @@ def shrink_model(model: ModelSection) -> ModelSection:
     """Return a tiny model with the same settings and layers, and with random weights, for quick trial passes."""
     settings = declared_settings(get_meta_model(model).config.to_dict())
     for group in (settings, *settings.get("per_layer_config", {}).values()):
-        group |= {name: min(group[name], limit) for name, limit in _SHRUNK_SIZES.items() if group.get(name)}
+        for name, limit in _SHRUNK_SIZES.items():
+            if group.get(name):
+                group[name] = min(group[name], limit)
     settings |= NO_TOKEN_IDS
     for rope in get_rope_groups(settings.get("rope_parameters")):
         if rope.get(ROTARY_FACTOR_KEY, 1) < 1:
             rope[ROTARY_FACTOR_KEY] = 0.5  # The original factor could give the narrow head an odd rotary width.
         # The factors of longrope need one entry for each rotary frequency of the narrow head.
         num_frequencies = int(_SHRUNK_WIDTH * rope.get(ROTARY_FACTOR_KEY, 1)) // 2
-        rope |= {name: rope[name][:num_frequencies] for name in _LONGROPE_FACTORS if isinstance(rope.get(name), list)}
+        for name in _LONGROPE_FACTORS:
+            if isinstance(rope.get(name), list):
+                rope[name] = rope[name][:num_frequencies]
     return with_architecture(ModelSection(name=model.name, method="full"), settings)
 
 
@@ -124,7 +128,8 @@ def max_seq_len(model: ModelSection) -> int:
     depend on the other documents of its microbatch. So such a model ends at its original length.
     """
     config = get_meta_model(model).config
-    if (getattr(config, "rope_parameters", None) or {}).get("rope_type") == "longrope":
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":
         return int(min(config.original_max_position_embeddings, config.max_position_embeddings))
     return int(config.max_position_embeddings)
 
@@ -140,7 +145,9 @@ def kept_attention_scores(model: ModelSection) -> int:
     if not _needs_eager_attention(settings):
         return 0
     num_heads = settings.get("num_attention_heads")
-    return num_heads * model.seq_len if type(num_heads) is int and 0 < num_heads <= MAX_TOTAL_HEADS else 0
+    if type(num_heads) is int and 0 < num_heads <= MAX_TOTAL_HEADS:
+        return num_heads * model.seq_len
+    return 0
 
 
 class CacheSizes(NamedTuple):
@@ -150,7 +157,7 @@ class CacheSizes(NamedTuple):
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
         layer: The cache of the largest layer.
         attention: The same, with keys and values repeated for each query head.
-        scales: The scales and the anchors that a cache of codes has besides.
+        scales: The scales and the anchors that a quantized cache needs in addition.
     """
 
     cache: int
@@ -175,7 +182,9 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
             per_head = 2 * model.seq_len * head_dim
             own = per_head * getattr(layer, "num_key_value_heads", num_heads)
             repeated = per_head * num_heads
-            scales += own // head_dim + own // (2 * model.seq_len)
+            num_scales = own // head_dim  # Each key and each value has one.
+            anchor_elements = own // (2 * model.seq_len)
+            scales += num_scales + anchor_elements
         cache += own
         largest = max(largest, own)
         attention = max(attention, repeated)
@@ -253,7 +262,8 @@ def has_independent_layers(model: ModelSection) -> bool:
     Qwen4 has several residual streams.
     """
     settings = json.loads(model.architecture)
-    return not any(map(settings.get, ("num_kv_shared_layers", "hidden_size_per_layer_input", "hc_count")))
+    linking_settings = ("num_kv_shared_layers", "hidden_size_per_layer_input", "hc_count")
+    return not any(settings.get(name) for name in linking_settings)
 
 
 def _register_saved_buffers(transformer: Any) -> None:
@@ -319,7 +329,12 @@ def _with_sizes(model: ModelSection) -> ModelSection:
     layers = get_layers(transformer)
     num_weights = sum(weight.numel() for weight in layers.parameters() if weight.ndim > 1)
     num_experts, num_active = count_experts(transformer.config)
-    in_experts = sum(weight.numel() for experts in get_experts(layers) for weight in experts.parameters())
+    in_experts = 0
+    for experts in get_experts(layers):
+        in_experts += sum(weight.numel() for weight in experts.parameters())
+    trained_per_layer = []
+    for layer in layers:
+        trained_per_layer.append(sum(weight.numel() for weight in layer.parameters() if weight.requires_grad))
     num_idle = in_experts * (num_experts - num_active) // num_experts if num_experts else 0
     return dataclasses.replace(
         model,
@@ -328,7 +343,5 @@ def _with_sizes(model: ModelSection) -> ModelSection:
         vocab_size=transformer.config.vocab_size,
         layer_weights=num_weights // len(layers),
         layer_active_weights=(num_weights - num_idle) // len(layers),
-        layer_trained=max(
-            sum(weight.numel() for weight in layer.parameters() if weight.requires_grad) for layer in layers
-        ),
+        layer_trained=max(trained_per_layer),
     )

@@ -90,7 +90,8 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
 
 def with_config(model: ModelSection, folder: Path, **overrides: object) -> ModelSection:
     """Return the model with the architecture and the sizes of a folder's `config.json`. Raises ConfigError."""
-    config = dict(text_config(read_config(folder, model.name)), **overrides)
+    config_json = read_config(folder, model.name)
+    config = {**text_config(config_json), **overrides}
     quantization = config.pop("quantization_config", None)
     if quantization:
         model = with_published_quantization(model, quantization)
@@ -222,10 +223,15 @@ def read_stored_rows(model: ModelSection, name: str, rows: Sequence[int]) -> Ten
         tensor = _require_catalog(model, public_only=False).tensors[name]
     else:
         tensor = read_local_tensors(folder, model.name)[name]
-    read = partial(read_range, folder) if (folder / tensor.file).is_file() else partial(hub.fetch_range, model)
+    is_local = (folder / tensor.file).is_file()
     row_bytes = tensor.nbytes // tensor.shape[0]
-    starts = [tensor.start + row * row_bytes for row in rows]
-    content = bytearray().join(read(tensor.file, start, start + row_bytes) for start in starts)
+    content = bytearray()
+    for row in rows:
+        start = tensor.start + row * row_bytes
+        if is_local:
+            content += read_range(folder, tensor.file, start, start + row_bytes)
+        else:
+            content += hub.fetch_range(model, tensor.file, start, start + row_bytes)
     return torch.frombuffer(content, dtype=FLOAT_TYPES[tensor.dtype]).view(len(rows), -1)
 
 
@@ -287,12 +293,16 @@ def _resolved_catalog_path(model: ModelSection) -> Path:
 def _with_tensors(model: ModelSection, tensors: Mapping[str, TensorHeader]) -> ModelSection:
     """Return the model with the naming and the bits of its published tensors. Raises ConfigError."""
     model = with_tensor_names(model, tensors)
-    return replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
+    matched = match_parameters(model, tensors)
+    return replace(model, base_bits=_widest_bits(matched.values()))
 
 
 def _widest_bits(tensors: Iterable[TensorHeader]) -> Literal[16, 32]:
     """Return the bits of the widest type among the matrices. A config.json may name another type."""
-    return 32 if any(len(tensor.shape) > 1 and tensor.dtype in ("F32", "F64") for tensor in tensors) else 16
+    for tensor in tensors:
+        if len(tensor.shape) > 1 and tensor.dtype in ("F32", "F64"):
+            return 32
+    return 16
 
 
 def _require_plausible_size(model: ModelSection, files: Iterable[WeightFile]) -> None:

@@ -113,7 +113,8 @@ def read_raw_headers(files: Sequence[str], read: Callable[[str, int, int], bytes
     with ThreadPoolExecutor(_PARALLEL_READS) as pool:
         lengths = dict(zip(files, pool.map(read_length, files), strict=True))
         if sum(lengths.values()) > MAX_HEADER_BYTES:
-            raise _damaged(max(files, key=lengths.__getitem__), "the header is too long")
+            longest = max(files, key=lambda file: lengths[file])
+            raise _damaged(longest, "the header is too long")
         return dict(zip(files, pool.map(read_header, files), strict=True))
 
 

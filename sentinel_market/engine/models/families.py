@@ -164,7 +164,8 @@ def declared_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that the configuration class of the family declares."""
     config_class = _get_config_class(settings)
     # Routers are frozen, so nothing needs their logits for a load-balancing loss.
-    kept = _own_fields(config_class) - {"output_router_logits"} | {"model_type", "head_dim"}
+    kept = _own_fields(config_class) - {"output_router_logits"}
+    kept |= {"model_type", "head_dim"}
     kept |= {alias for name, alias in config_class.attribute_map.items() if name in kept}
     if FAMILIES[settings["model_type"]].has_layer_overrides:
         kept.add("per_layer_config")
@@ -185,16 +186,19 @@ def _get_layer_overrides(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the settings in which single layers differ. Raises ConfigError unless the family may have them."""
     overrides = settings.get("per_layer_config") or {}
     allowed = _LAYER_OVERRIDES if FAMILIES[settings["model_type"]].has_layer_overrides else set()
-    if isinstance(overrides, dict) and all(
-        isinstance(layer, dict) and layer.keys() <= allowed for layer in overrides.values()
-    ):
-        return list(overrides.values())
+    if isinstance(overrides, dict):
+        layers = list(overrides.values())
+        if all(isinstance(layer, dict) and layer.keys() <= allowed for layer in layers):
+            return layers
     raise ConfigError("the model has layers of different sizes, which cannot be trained here; choose another model")
 
 
 def get_rope_groups(rope: dict[str, Any] | None) -> list[dict[str, Any]]:
     """Return the top-level RoPE settings, followed by the nested settings of each layer type."""
-    return [rope, *(group for group in rope.values() if isinstance(group, dict))] if rope else []
+    if not rope:
+        return []
+    nested = [group for group in rope.values() if isinstance(group, dict)]
+    return [rope, *nested]
 
 
 def make_build_error(error: Exception) -> ConfigError:
@@ -243,7 +247,8 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
         yield f"{num_active} active experts of {num_experts}"
     if num_experts * config.num_hidden_layers > MAX_TOTAL_EXPERTS:
         yield f"more than {MAX_TOTAL_EXPERTS} experts in all layers together"
-    for layer_config in config.per_layer_config if config.is_heterogeneous else [config]:
+    layer_configs = config.per_layer_config if config.is_heterogeneous else [config]
+    for layer_config in layer_configs:
         yield from _unsupported_attention_features(layer_config, settings)
 
 
@@ -278,5 +283,6 @@ def _unsupported_rope_features(config: Any, settings: Mapping[str, Any], head_di
         # So if config.json has that top-level value, it must equal the top-level value of `rope_parameters`.
         if _ORIGINAL_LENGTH in group and settings.get(_ORIGINAL_LENGTH) not in (None, rope.get(_ORIGINAL_LENGTH)):
             yield f"two different values of {_ORIGINAL_LENGTH}"
-    if (rope.get("sliding_attention") or {}).get("rope_type", "default") != "default":
+    sliding_rope = rope.get("sliding_attention") or {}
+    if sliding_rope.get("rope_type", "default") != "default":
         yield "scaled rotary positions in its sliding layers"  # transformers 4 lacks them.

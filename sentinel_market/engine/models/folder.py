@@ -56,9 +56,13 @@ _UNSUPPORTED_SETTINGS: Final = {
 
 def list_files(folder: Path) -> list[str]:
     """Return the relative paths in a folder, three levels deep. Skip hidden files, but include broken links."""
-    paths = (path for pattern in ("*", "*/*", "*/*/*") for path in folder.glob(pattern))
-    names = (path.relative_to(folder).as_posix() for path in paths)
-    return sorted(name for name in names if "/." not in f"/{name}")
+    names = []
+    for pattern in ("*", "*/*", "*/*/*"):
+        for path in folder.glob(pattern):
+            relative = path.relative_to(folder)
+            if not any(part.startswith(".") for part in relative.parts):
+                names.append(relative.as_posix())
+    return sorted(names)
 
 
 def weights_among(names: Iterable[str]) -> list[str]:
@@ -90,7 +94,8 @@ def read_json(path: Path, source: str) -> dict[str, Any]:
     if path.stat().st_size > MAX_SMALL_FILE_BYTES:
         raise ConfigError(f"{path.name} of {source} exceeds {MAX_SMALL_FILE_BYTES >> 20} MiB; choose another model")
     try:
-        return {**json.loads(path.read_bytes().decode())}
+        content = json.loads(path.read_bytes().decode())
+        return {**content}  # This raises TypeError for any other value than an object.
     except (ValueError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path.name} of {source} is no JSON object ({error}); fix it, or get it again") from None
 
@@ -173,7 +178,8 @@ def describe_folder(folder: Path, source: str) -> Catalog:
         size = (folder / name).stat().st_size
         parse_header(header, name, size)
         with (folder / name).open("rb") as file:
-            files.append(WeightFile(name=name, size=size, digest=hashlib.file_digest(file, "sha256").hexdigest()))
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+            files.append(WeightFile(name=name, size=size, digest=digest))
     return Catalog(files=tuple(files), headers=headers)
 
 
@@ -260,7 +266,10 @@ def require_loadable(
     if embedding == head and stored_head in matched:
         tables = [matched[name] for name in (*published_shapes(model, embedding), stored_head)]
         # An untied head differs from the embedding in every row, so the first rows are enough to compare.
-        starts = {read(table.file, table.start, table.start + min(table.nbytes, _COMPARED_BYTES)) for table in tables}
+        starts = set()
+        for table in tables:
+            stop = table.start + min(table.nbytes, _COMPARED_BYTES)
+            starts.add(read(table.file, table.start, stop))
         if len(starts) > 1:
             raise ConfigError(
                 f"config.json of {model.name} ties {stored_head} to the embedding, but their values differ; "

@@ -107,7 +107,8 @@ def list_weight_files(model: ModelSection, snapshot: Path) -> tuple[WeightFile, 
         entry = listed.get(name)
         if entry is None:
             raise ConfigError(f"{name} of {model.name} is missing on the hub; choose another model or revision")
-        fields = {"name": name, "size": entry.size, "digest": entry.lfs and entry.lfs.sha256}
+        digest = entry.lfs.sha256 if entry.lfs else None
+        fields = {"name": name, "size": entry.size, "digest": digest}
         try:
             files.append(TypeAdapter(WeightFile).validate_python(fields, strict=False))
         except ValueError:
@@ -124,13 +125,16 @@ def fetch_catalog(model: ModelSection, files: Sequence[WeightFile], *, anonymous
         ConfigError: The hub refuses a file, or its header is damaged.
         HubUnreachableError: The hub does not answer.
     """
-    headers = read_raw_headers([file.name for file in files], partial(fetch_range, model, anonymous=anonymous))
+    read = partial(fetch_range, model, anonymous=anonymous)
+    headers = read_raw_headers([file.name for file in files], read)
     return Catalog(files=tuple(files), headers=headers)
 
 
 def fetch_range(model: ModelSection, file: str, start: int, stop: int, *, anonymous: bool = False) -> bytes:
     """Download the bytes of a file from `start` up to `stop`. It raises the errors of `fetch_catalog`."""
-    return b"".join(_request_range(model, file, range(start, stop), anonymous=anonymous)) if start < stop else b""
+    if start >= stop:
+        return b""
+    return b"".join(_request_range(model, file, range(start, stop), anonymous=anonymous))
 
 
 def stream_file(

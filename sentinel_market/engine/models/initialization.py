@@ -50,7 +50,8 @@ def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
     for first in range(0, count, _CHUNK):
         length = min(_CHUNK, count - first)
         stream = hasher.digest(length=length * _BYTES_PER_NORMAL, seek=first * _BYTES_PER_NORMAL)
-        sums = np.frombuffer(stream, dtype="<u2").reshape(length, _NUM_UNIFORMS).sum(axis=1, dtype=np.int64)
+        uniforms = np.frombuffer(stream, dtype="<u2").reshape(length, _NUM_UNIFORMS)
+        sums = uniforms.sum(axis=1, dtype=np.int64)
         # Twice the sum is centred on an integer, so the subtraction is exact. The divisor 2 * 65536 gives each of
         # the twelve terms a range of about 1, so that their sum has a variance of about 1.
         variates[first : first + length] = (2 * sums - _NUM_UNIFORMS * 65535) / 131072.0
@@ -65,13 +66,16 @@ def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Mod
     depth_scale = math.sqrt(2 * model.num_layers)
     if model.initializer_range:
         is_gpt2_output = model.settings["model_type"] == "gpt2" and ".c_proj." in spec.name
-        return model.initializer_range / (depth_scale if is_gpt2_output else 1)  # transformers scales only these.
+        if is_gpt2_output:  # transformers scales only these by the depth.
+            return model.initializer_range / depth_scale
+        return model.initializer_range
     embedding, head = embedding_and_head_names(model)
     is_untied_embedding = spec.name == embedding and embedding != head
     if is_untied_embedding:
         return EMBEDDING_STD
     is_transposed = not isinstance(module, nn.Linear | nn.Embedding)  # GPT-2's Conv1D stores [in, out].
-    std = 1.0 / math.sqrt(spec.shape[0 if is_transposed else 1])
+    fan_in = spec.shape[0] if is_transposed else spec.shape[1]
+    std = 1.0 / math.sqrt(fan_in)
     if spec.name.split(".")[-2] in _RESIDUAL_WRITERS:
         std /= depth_scale
     return std
@@ -85,14 +89,18 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDAr
         return 0.0  # So training starts at the base model.
     owner, _, kind = spec.name.rpartition(".")
     if kind == TOKEN_ROWS:
-        return load_base_weight(model, f"{owner}.weight")[list(model.trainable_tokens)].float().numpy().reshape(-1)
+        table = load_base_weight(model, f"{owner}.weight")
+        rows = table[list(model.trainable_tokens)]
+        return rows.float().numpy().reshape(-1)
     if model.is_pretrained:
         return load_base_weight(model, spec.name).float().numpy().reshape(-1)
     if kind.endswith("bias"):
         return 0.0
     if len(spec.shape) == 3:  # These are stacked experts, or the filters of a convolution.
         normals = seeded_normals(seed, spec.name, spec.size)
-        return normals * model.initializer_range if model.initializer_range else normals / math.sqrt(spec.shape[2])
+        if model.initializer_range:
+            return normals * model.initializer_range
+        return normals / math.sqrt(spec.shape[2])
     # Other parameters, such as the `A_log` of a recurrent layer, start at 1.
     if kind != "weight":
         return 1.0
@@ -105,7 +113,9 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDAr
 def _neutral_scale(model: ModelSection, module: nn.Module) -> float:
     """Return the constant that transformers gives a norm's weight: 1, or 0 if the norm multiplies by 1 + weight."""
     weight = nn.Parameter(torch.ones(1))
-    get_meta_model(model)._init_weights(copy.deepcopy(module, {id(module.weight): weight}))
+    # The module's own weight has no values, so the memo makes the copy hold `weight` in its place.
+    probe = copy.deepcopy(module, memo={id(module.weight): weight})
+    get_meta_model(model)._init_weights(probe)
     return weight.item()
 
 

@@ -8,7 +8,7 @@ vocabulary size and D the hidden size.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -55,7 +55,8 @@ class ParameterSpec(NamedTuple):
     @property
     def padded_size(self) -> int:
         """The number of elements up to the next parameter."""
-        return self.size + -self.size % ALIGNMENT
+        padding = -self.size % ALIGNMENT
+        return self.size + padding
 
     @property
     def stop(self) -> int:
@@ -69,7 +70,13 @@ class ParameterSpec(NamedTuple):
 
 def join_parameters(parameters: Iterable[Tensor]) -> Tensor:
     """Return the flat vector [N] of a stage's fp32 parameters. A large one is a read-only map. Raises DiskError."""
-    return join_tensors(part for values in parameters for part in (values, torch.zeros(-values.numel() % ALIGNMENT)))
+
+    def with_padding() -> Iterator[Tensor]:
+        for values in parameters:
+            yield values
+            yield torch.zeros(-values.numel() % ALIGNMENT)
+
+    return join_tensors(with_padding())
 
 
 def stage_layers(model: ModelSection, stage: int, num_stages: int) -> range:
@@ -81,7 +88,8 @@ def stage_layers(model: ModelSection, stage: int, num_stages: int) -> range:
     if not 0 <= stage < num_stages <= model.num_layers:
         raise ValueError(f"a model of {model.num_layers} layers has no stage {stage} of {num_stages}")
     counts = layers_per_stage(model.num_layers, num_stages)
-    return range(sum(counts[:stage]), sum(counts[: stage + 1]))
+    first = sum(counts[:stage])
+    return range(first, first + counts[stage])
 
 
 def has_frozen_embedding(spec: TrainSpec) -> bool:
@@ -97,7 +105,9 @@ def embedding_and_head_names(model: ModelSection) -> tuple[str, str]:
     """Return the names of the embedding [V, D] and of the head [V, D]. They are equal if the two are tied."""
     transformer = get_meta_model(model)
     names = {id(parameter): name for name, parameter in transformer.named_parameters()}
-    return names[id(transformer.get_input_embeddings().weight)], names[id(transformer.get_output_embeddings().weight)]
+    embedding = transformer.get_input_embeddings().weight
+    head = transformer.get_output_embeddings().weight
+    return names[id(embedding)], names[id(head)]
 
 
 @lru_cache(maxsize=256)
@@ -124,8 +134,11 @@ def get_layer_indices(model: ModelSection) -> dict[str, int]:
     """Return the index of the decoder layer of each parameter that lies in one, by the parameter's name."""
     transformer = get_meta_model(model)
     names = {parameter: name for name, parameter in transformer.named_parameters()}
-    layers = enumerate(get_layers(transformer))
-    return {names[parameter]: index for index, layer in layers for parameter in layer.parameters()}
+    indices = {}
+    for index, layer in enumerate(get_layers(transformer)):
+        for parameter in layer.parameters():
+            indices[names[parameter]] = index
+    return indices
 
 
 @lru_cache(maxsize=256)

@@ -65,7 +65,8 @@ def quantize_nf4(weight: Tensor) -> tuple[Tensor, Tensor]:
         part = slice(first, first + num_blocks)
         values = blocks[part].float()
         scales[part] = values.abs().amax(dim=1, keepdim=True)
-        normalized = (values * scales[part].clamp(min=_MIN_DIVISOR).reciprocal()).numpy()
+        inverse_scales = scales[part].clamp(min=_MIN_DIVISOR).reciprocal()
+        normalized = (values * inverse_scales).numpy()
         # A value's index is the number of bounds below it. numpy counts them much faster than torch finds the index.
         indices = np.zeros(normalized.shape, dtype=np.uint8)
         for bound in _NF4_BOUNDS:
@@ -79,15 +80,18 @@ def dequantize(codes: Tensor, scales: Tensor, dtype: torch.dtype = torch.float32
     nf4_pairs, mxfp4_pairs, mxfp4_scales = _get_tables(codes.device)
     factors = scales.reshape(-1)
     if scales.dtype == torch.uint8:
-        pairs, block = mxfp4_pairs, MXFP4_BLOCK
+        pairs = mxfp4_pairs
+        block = MXFP4_BLOCK
         factors = mxfp4_scales.index_select(0, factors.int())
     else:
-        pairs, block = nf4_pairs, NF4_BLOCK
+        pairs = nf4_pairs
+        block = NF4_BLOCK
     code_blocks = codes.reshape(-1, block // 2)
     weights = codes.new_empty((len(code_blocks), block), dtype=dtype)
     num_blocks = CPU_SLICE_ELEMENTS // block if codes.is_cpu else len(weights)
     for first in range(0, len(weights), num_blocks):
         part = slice(first, first + num_blocks)
+        # Each byte selects one int64, whose two halves are its two values in fp32.
         values = pairs.index_select(0, code_blocks[part].flatten().int()).view(torch.float32)
         torch.mul(values.view(-1, block), factors[part, None], out=weights[part])
     return weights.view(*codes.shape[:-1], -1)

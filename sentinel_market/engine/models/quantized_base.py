@@ -41,11 +41,10 @@ class _ToNF4(store.Conversion):
     """Replaces each matrix that a model quantizes by its codes and its scales."""
 
     def __init__(self, model: ModelSection) -> None:
-        self._modules = {
-            stored: module
-            for name, module in get_quantized_parameters(model).items()
-            for stored in published_shapes(model, name)
-        }
+        self._modules: dict[str, torch.nn.Module] = {}
+        for name, module in get_quantized_parameters(model).items():
+            for stored in published_shapes(model, name):
+                self._modules[stored] = module
 
     def describe(self, tensor: TensorHeader) -> list[TensorHeader]:
         if tensor.name not in self._modules:
@@ -62,7 +61,9 @@ class _ToNF4(store.Conversion):
 
 def get_conversion(model: ModelSection) -> store.Conversion:
     """Return the form in which the store keeps a model's tensors."""
-    return _ToNF4(model) if model.quantization == "nf4" and not model.quantized_files else store.Conversion()
+    if model.quantization == "nf4" and not model.quantized_files:
+        return _ToNF4(model)
+    return store.Conversion()
 
 
 def load_codes(model: ModelSection, name: str) -> Tensor:
@@ -71,7 +72,9 @@ def load_codes(model: ModelSection, name: str) -> Tensor:
     Raises:
         ConfigError: The store lacks them.
     """
-    suffix = {"nf4": "", "mxfp4": "_blocks"}[model.quantization] if model.quantized_files else _CODES_SUFFIX
+    suffix = _CODES_SUFFIX
+    if model.quantized_files:
+        suffix = {"nf4": "", "mxfp4": "_blocks"}[model.quantization]
     return _assemble(model, name, lambda stored: store.load_stored_tensor(model, stored + suffix))
 
 
@@ -97,8 +100,10 @@ def _assemble(model: ModelSection, name: str, load: Callable[[str], Tensor]) -> 
     """Return the codes or the scales of a parameter. This copies only if each expert has its own tensor."""
     parts = [load(stored) for stored in published_shapes(model, name)]
     shape = tuple(get_meta_model(model).get_parameter(name).shape)
-    rows = matrix_shape(get_quantized_parameters(model)[name], shape)[:-1]
-    return (parts[0] if len(parts) == 1 else torch.cat(parts)).view(*rows, -1)
+    module = get_quantized_parameters(model)[name]
+    *rows, _ = matrix_shape(module, shape)
+    joined = parts[0] if len(parts) == 1 else torch.cat(parts)
+    return joined.view(*rows, -1)
 
 
 def _load_stored_scales(model: ModelSection, name: str) -> Tensor:
@@ -113,7 +118,8 @@ def _load_stored_scales(model: ModelSection, name: str) -> Tensor:
     if scales.dtype == torch.float32:
         return scales
     try:
-        offset = _NestedState.model_validate_json(load(NF4_STATE_SUFFIX).numpy().tobytes()).nested_offset
+        state_json = load(NF4_STATE_SUFFIX).numpy().tobytes()
+        offset = _NestedState.model_validate_json(state_json).nested_offset
     except ValueError:
         raise ConfigError(f"{name}{NF4_STATE_SUFFIX} of {model.name} is damaged; choose another model") from None
     return dequantize_nested_scales(scales, load(".nested_quant_map"), load(".nested_absmax"), offset=offset)

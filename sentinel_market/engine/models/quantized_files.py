@@ -126,12 +126,13 @@ def _describe_mxfp4(name: str, shape: tuple[int, ...]) -> dict[str, tuple[str, t
 def _describe_nf4(name: str, size: int, tensors: Mapping[str, TensorHeader]) -> dict[str, tuple[str, tuple[int, ...]]]:
     """Return the types and shapes in which `bitsandbytes` saves a matrix of `size` weights."""
     num_blocks = size // NF4_BLOCK
-    state = tensors.get(name + NF4_STATE_SUFFIX)  # This is JSON of any length.
+    state = tensors.get(name + NF4_STATE_SUFFIX)  # This is JSON, so any length up to the limit is expected.
+    state_bytes = min(state.nbytes, _MAX_STATE_BYTES) if state else 0
     parts = {
         name: ("U8", (size // 2, 1)),
         f"{name}.absmax": ("F32", (num_blocks,)),
         f"{name}.quant_map": ("F32", (16,)),
-        name + NF4_STATE_SUFFIX: ("U8", (min(state.nbytes, _MAX_STATE_BYTES) if state else 0,)),
+        name + NF4_STATE_SUFFIX: ("U8", (state_bytes,)),
     }
     if f"{name}.nested_absmax" in tensors:
         parts[f"{name}.absmax"] = ("U8", (num_blocks,))

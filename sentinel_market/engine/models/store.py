@@ -137,7 +137,8 @@ def add_base_model(folder: Path, expected_digest: str = "") -> str:
 def read_chunks(path: Path) -> Chunks:
     """Yield the content of a local file."""
     with path.open("rb") as file:
-        yield from iter(partial(file.read, _CHUNK_BYTES), b"")
+        while chunk := file.read(_CHUNK_BYTES):
+            yield chunk
 
 
 def find_catalog(digest: str) -> Catalog | None:
@@ -221,9 +222,11 @@ def store_tensors(
             for tensor in missing:
                 parts = conversion.describe(tensor)
                 if parts != [tensor]:
-                    source = _map_tensor(_path_in(scratch if tensor in to_read else folder, tensor))
+                    source_folder = scratch if tensor in to_read else folder
+                    source = _map_tensor(_path_in(source_folder, tensor))
                     for part, values in zip(parts, conversion.convert(tensor, source), strict=True):
-                        _write_tensor(_path_in(scratch, part), part, [values.flatten().view(torch.uint8).numpy().data])
+                        content = values.flatten().view(torch.uint8).numpy().data
+                        _write_tensor(_path_in(scratch, part), part, [content])
                     _path_in(scratch, tensor).unlink(missing_ok=True)
                 for part in parts:
                     _path_in(scratch, part).replace(_path_in(folder, part))
@@ -234,11 +237,12 @@ def store_tensors(
 def missing_bytes(catalog: Catalog, tensors: Collection[TensorHeader], *, public_only: bool = False) -> int:
     """Return the disk bytes that these tensors still need. With `public_only`, only public ones count as stored."""
     usable = {file.name for file in catalog.files if not public_only or _is_public_file(catalog.digest, file)}
-    return sum(
-        _TENSOR_HEADER_BYTES + tensor.nbytes
-        for tensor in tensors
-        if tensor.file not in usable or not tensor_path(catalog.digest, tensor.name).is_file()
-    )
+    size = 0
+    for tensor in tensors:
+        is_stored = tensor.file in usable and tensor_path(catalog.digest, tensor.name).is_file()
+        if not is_stored:
+            size += _TENSOR_HEADER_BYTES + tensor.nbytes
+    return size
 
 
 def mark_public(digest: str, file: WeightFile) -> None:
@@ -266,7 +270,8 @@ def list_downloaded_models() -> list[DownloadedModel]:
 def usable_disk_bytes() -> int:
     """Return the disk bytes available for base models: the free space, plus downloads that can be evicted."""
     store_folder().mkdir(parents=True, exist_ok=True)
-    return shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
+    evictable = sum(download.size for download in list_downloaded_models())
+    return shutil.disk_usage(store_folder()).free + evictable
 
 
 def make_room(

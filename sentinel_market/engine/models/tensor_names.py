@@ -53,11 +53,11 @@ def published_shapes(model: ModelSection, name: str) -> dict[str, tuple[int, ...
     gate, up, down = get_family(model).expert_names
     parts = [down] if matrix == "down_proj" else [gate, up]
     num_experts, num_rows, num_columns = shape
-    return {
-        f"{module}.{expert}.{part}.weight": (num_rows // len(parts), num_columns)
-        for expert in range(num_experts)
-        for part in parts
-    }
+    shapes: dict[str, tuple[int, ...]] = {}
+    for expert in range(num_experts):
+        for part in parts:
+            shapes[f"{module}.{expert}.{part}.weight"] = (num_rows // len(parts), num_columns)
+    return shapes
 
 
 def assemble_parameter(model: ModelSection, name: str, load: Callable[[str], Tensor]) -> Tensor:
@@ -68,7 +68,8 @@ def assemble_parameter(model: ModelSection, name: str, load: Callable[[str], Ten
     """
     parts = [load(stored) for stored in published_shapes(model, name)]
     shape = get_meta_model(model).get_parameter(name).shape
-    return torch.cat(parts).view(shape) if len(shape) > parts[0].ndim else parts[0]
+    has_single_experts = len(shape) > parts[0].ndim
+    return torch.cat(parts).view(shape) if has_single_experts else parts[0]
 
 
 def is_unused_tensor(model: ModelSection, name: str) -> bool:
@@ -82,7 +83,9 @@ def is_unused_tensor(model: ModelSection, name: str) -> bool:
     if match:
         layers = get_layers(get_meta_model(model))
         index = int(match[1])
-        return index < len(layers) and getattr(getattr(layers[index], "self_attn", None), "is_kv_shared_layer", False)
+        if index < len(layers):
+            attention = getattr(layers[index], "self_attn", None)
+            return bool(getattr(attention, "is_kv_shared_layer", False))
     return False
 
 
@@ -98,4 +101,6 @@ def _published_name(model: ModelSection, name: str) -> str:
     body = f"{get_meta_model(model).base_model_prefix}."
     if not name.startswith(body):
         return f"language_model.{name}" if model.tensor_prefix == _OLD_WRAPPED_PREFIX else name
-    return name if model.tensor_prefix is None else model.tensor_prefix + name.removeprefix(body)
+    if model.tensor_prefix is None:
+        return name
+    return model.tensor_prefix + name.removeprefix(body)

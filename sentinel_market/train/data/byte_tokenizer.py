@@ -15,7 +15,8 @@ _TEMPLATE = (
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:
     """Return a tokenizer with 260 tokens: the 256 bytes, an end token (id 256), and the three roles of a chat."""
-    vocabulary = {symbol: index for index, symbol in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    vocabulary = {symbol: index for index, symbol in enumerate(alphabet)}
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()

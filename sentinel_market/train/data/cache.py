@@ -56,8 +56,10 @@ class TokenCache:
         self._unsaved[key] = pickle.dumps(result)
         self._unsaved_bytes += len(self._unsaved[key])
         if self._unsaved_bytes >= PAGE_BYTES:
-            save(self._folder / next(iter(self._unsaved)), self._unsaved)
-            self._unsaved, self._unsaved_bytes = {}, 0
+            first_key = next(iter(self._unsaved))
+            save(self._folder / first_key, self._unsaved)
+            self._unsaved = {}
+            self._unsaved_bytes = 0
         return result
 
 
@@ -71,25 +73,26 @@ def find_folder(tokenizer: PreTrainedTokenizerBase) -> Path:
 
 
 def find_result(sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: object) -> Path | None:
-    """Return the file for the data that is prepared from these sources with these settings, whose `repr` counts.
+    """Return the file for the data that is prepared from these sources with these settings.
 
     Returns:
         None if a source is a stream or is in memory, because only reading it could tell whether it has changed.
     """
     stamps: list[Any] = []
     for source in sources:
-        stamps += source.name, source.left_out
+        stamps += [source.name, source.left_out]
         for file in source.train + source.validation + source.test:
             if file.path is None:
                 return None
-            stamps += file.name, _STAMP(file.path.stat())
+            stamps += [file.name, _STAMP(file.path.stat())]
     return find_folder(tokenizer) / _digest(repr((stamps, settings, tokenizer.chat_template)))
 
 
 def load(path: Path) -> Any:
     """Return the value that `save` has written, or None if the file is absent or damaged."""
     with suppress(OSError), path.open("rb") as file:
-        checksum, content = file.readline(), file.read()
+        checksum = file.readline()
+        content = file.read()
         if checksum == f"{digest_blob(content)}\n".encode():
             return pickle.loads(content)
     return None

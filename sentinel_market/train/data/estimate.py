@@ -5,17 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from operator import truediv
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 import torch
 
 from sentinel_market.engine.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_rows
+from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.files import Row, read_rows
 from sentinel_market.train.data.loading.sources import DataFile, DataSource
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.reading import BLOCK_TOKENS, normalize_weights
+from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.settings import DataSettings, MixSettings
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
@@ -48,12 +49,17 @@ def estimate_data(
     is_small_budget = (tokens or math.inf) <= SAMPLE_TOKENS
     if is_small_budget and not settings.split.earlier_data:  # A later stage first skips the text of earlier stages.
         return None
-    samples, fractions = zip(
-        *(_take_sample(source, SAMPLE_CHARACTERS / len(sources)) for source in sources), strict=True
-    )
-    if min(fractions) == 1 and (is_small_budget or not (weights and tokens)):
+    samples = []
+    fractions = []
+    for source in sources:
+        sample, fraction = _take_sample(source, SAMPLE_CHARACTERS / len(sources))
+        samples.append(sample)
+        fractions.append(fraction)
+    is_read_whole = min(fractions) == 1
+    may_repeat_often = weights and tokens and not is_small_budget
+    if is_read_whole and not may_repeat_often:
         return None
-    # The whole sample is read. A huge budget keeps the packing that any budget implies.
+    # Any budget makes the sequences full. So a huge one keeps the packing, and still reads the whole sample.
     sample_mix = MixSettings(tokens=_MAX_TOKENS if tokens else None)
     sample_split = replace(settings.split, earlier_data=())
     prepared = prepare(samples, tokenizer, replace(settings, mix=sample_mix, split=sample_split))
@@ -70,15 +76,23 @@ def estimate_data(
     report.trained_tokens = round(scale * report.trained_tokens)
     report.sequences = math.ceil(scale * report.sequences)
     report.fills_budget = report.tokens == tokens
-    report.sources = [(name, round(part)) for (name, _), part in zip(report.sources, parts, strict=False)]
-    report.epochs = [
-        (name, part / size) for (name, _), part, size in zip(counts, parts, sizes, strict=True) if part > size
-    ]
+    report.sources = []
+    report.epochs = []
+    for (name, _), part, size in zip(counts, parts, sizes, strict=True):
+        if len(sources) > 1:
+            report.sources.append((name, round(part)))
+        if part > size:
+            report.epochs.append((name, part / size))
+    return replace(prepared, corpus=_scale_corpus(prepared.corpus, report))
 
-    corpus, train = prepared.corpus, prepared.corpus.train
+
+def _scale_corpus(corpus: Corpus, report: DataReport) -> Corpus:
+    """Grow a sample's corpus to the size in the report. Raises ConfigError if that does not fit in memory."""
+    train = corpus.train
     if report.tokens > BLOCK_TOKENS and not (report.pairs or report.prompts):
         num_shards = math.ceil((report.sequences - len(train)) / shard_rows(corpus.seq_len))
-        return replace(prepared, corpus=replace(corpus, shards=("0" * 64,) * num_shards))
+        placeholder_digest = "0" * 64
+        return replace(corpus, shards=(placeholder_digest,) * num_shards)
     size = report.sequences * (train.tokens[0].nbytes + train.targets[0].nbytes)
     if size > free_memory():
         raise ConfigError(
@@ -86,7 +100,7 @@ def estimate_data(
         )
     rows = torch.arange(report.sequences) % len(train)
     train = replace(train, tokens=train.tokens[rows], targets=train.targets[rows])
-    return replace(prepared, corpus=replace(corpus, train=train))
+    return replace(corpus, train=train)
 
 
 def _divide_budget(budget: float, sizes: list[float], weights: Sequence[float]) -> list[float]:
@@ -94,10 +108,16 @@ def _divide_budget(budget: float, sizes: list[float], weights: Sequence[float]) 
     if weights:
         shares = normalize_weights(weights, len(sizes))
         if budget == math.inf:
-            budget = min(map(truediv, sizes, shares))
+            # The mixture ends with the first source that ends.
+            budget = min(size / share for size, share in zip(sizes, shares, strict=True))
         return [budget * share for share in shares]
     # Each source gets an equal share of what the smaller sources leave.
-    limit = max((budget - sum(sorted(sizes)[:index])) / (len(sizes) - index) for index in range(len(sizes)))
+    ascending = sorted(sizes)
+    limit = 0.0
+    for num_smaller in range(len(sizes)):
+        remaining_tokens = budget - sum(ascending[:num_smaller])
+        remaining_sources = len(sizes) - num_smaller
+        limit = max(limit, remaining_tokens / remaining_sources)
     return [min(size, limit) for size in sizes]
 
 
@@ -106,7 +126,8 @@ def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
     files = []
     read = total = 0.0
     # Beside tables, other files are often notes or pictures that `prepare` leaves out. So only the tables count.
-    for file in [file for file in source.train if not file.is_plain_file] or source.train:
+    tables = [file for file in source.train if not file.is_plain_file]
+    for file in tables or source.train:
         size = file.path.stat().st_size if file.path else file.num_rows
         total += size
         if room > 0:
@@ -117,7 +138,8 @@ def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
                 files.append(file)
                 fraction = 1
             read += size * fraction
-    return replace(source, train=files), read / total if read < total else 1
+    sampled_fraction = read / total if read < total else 1
+    return replace(source, train=files), sampled_fraction
 
 
 def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], float, float]:
@@ -125,15 +147,19 @@ def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], fl
 
     `size` is the file's bytes, or its rows if it has no path.
     """
-    stored: list[BinaryIO] = []
+    opened: list[BinaryIO] = []  # This gets the open file, whose position shows the progress.
     rows: list[Row] = []
     length = fraction = 0.0
-    for row in read_rows(file.path, stored.append) if file.path else file.rows:
-        if not rows and file.name.endswith(".parquet") and stored:  # Its columns are not read from first byte to last.
+    all_rows = read_rows(file.path, on_open=opened.append) if file.path else file.rows
+    is_parquet = file.path is not None and file.name.endswith(".parquet")
+    for row in all_rows:
+        if is_parquet and not rows:
             import pyarrow.parquet
 
-            size, stored = pyarrow.parquet.read_metadata(file.path).num_rows, []
-        position = (stored[0].tell() if stored else len(rows) + 1) / size
+            # Parquet is not read from its first byte to its last, so its progress is measured in rows.
+            size = pyarrow.parquet.read_metadata(file.path).num_rows
+        progress = opened[0].tell() if opened and not is_parquet else len(rows) + 1
+        position = progress / size
         # A file is read in chunks, so its position belongs to the rows only after the last row of a chunk.
         if length >= room and position > fraction:
             break
@@ -144,5 +170,6 @@ def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], fl
         fraction = 1
     if length > room:  # A CSV file or a JSON array is a single chunk.
         count = math.ceil(len(rows) * room / length)
-        rows, fraction = rows[:count], fraction * count / len(rows)
+        fraction = fraction * count / len(rows)
+        rows = rows[:count]
     return rows, fraction, room - length

@@ -14,7 +14,7 @@ from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.utils.errors import ConfigError
 
 
-@dataclass
+@dataclass(eq=False)
 class Stream:
     """The groups of one source.
 
@@ -51,21 +51,22 @@ def interleave(streams: list[Stream], *, keep_shares: bool, tokens: int | None =
     """Yield groups until they have `tokens` tokens, or until the streams end.
 
     Args:
-        keep_shares: Whether a stream that ends is repeated up to `tokens`, or without `tokens` ends the mixture.
-            Otherwise the other streams fill in for it.
+        keep_shares: What happens when a stream ends. If False, the other streams fill in for it. If True, it is
+            repeated up to `tokens`, or it ends the mixture if there is no such budget.
 
     Raises:
         ConfigError: A stream is empty.
     """
-    readers = [(stream, stream.groups(repeat=bool(keep_shares and tokens))) for stream in streams]
+    repeat = bool(keep_shares and tokens)
+    readers = {stream: stream.groups(repeat=repeat) for stream in streams}
     total = 0
     while readers and (tokens is None or total < tokens):
-        reader = min(readers, key=lambda reader: reader[0].tokens / reader[0].share)
-        group = next(reader[1], None)
+        furthest_behind = min(readers, key=lambda stream: stream.tokens / stream.share)
+        group = next(readers[furthest_behind], None)
         if group:
             total += group.num_tokens
             yield group
         elif keep_shares:
             return
         else:
-            readers.remove(reader)
+            del readers[furthest_behind]

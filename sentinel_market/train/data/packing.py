@@ -70,7 +70,8 @@ def pack_documents(
 def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
     """Shuffle the documents, and pad each to its own sequence, for models that cannot mask document boundaries."""
     documents = [document for group in groups for document in group.documents]
-    return to_sequences([[document] for document in shuffled(documents, seed)], seq_len, padding_id)
+    sequences = [[document] for document in shuffled(documents, seed)]
+    return to_sequences(sequences, seq_len, padding_id)
 
 
 def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
@@ -92,7 +93,7 @@ def to_sequences(sequences: list[list[Document]], seq_len: int, padding_id: int)
             tokens[index, span] = document.ids[:-1]
             targets[index, span] = np.where(document.learned[1:], document.ids[1:], IGNORED)
             if start > 0:
-                # A negative id (~id) marks a document boundary, which attention does not cross. See `data.corpus`.
+                # A negative id (~id) marks a document boundary. See `engine.corpus.sequences`.
                 tokens[index, start] = ~tokens[index, start]
             start = span.stop
     return Sequences(torch.from_numpy(tokens), torch.from_numpy(targets))

@@ -403,7 +403,10 @@ def _list_chats(groups: list[DocumentGroup]) -> list[Document]:
 def find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: ColumnMap) -> ToolFormat | None:
     """Return the format of the calls that can answer these prompts, if they have tools. Raises ConfigError."""
     chats = [group.documents[0] for group in groups]
-    tools = {tool["function"]["name"]: tool for chat in chats for tool in chat.tools}
+    tools = {}
+    for chat in chats:
+        for tool in chat.tools:
+            tools[tool["function"]["name"]] = tool
     if not (tools or column_map.environment):
         return None
     arguments = dict(chats[0].template_kwargs)
@@ -450,7 +453,11 @@ def _decode_spans(document: Document, encoder: Encoder) -> list[Span]:
 def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[DocumentGroup]:
     """Return examples as they were before truncation, because a metric needs the end of a reference answer."""
     originals = {(row.group.location, row.group.fingerprints): row.group for row in rows}
-    return [group if group.is_text else originals.get((group.location, group.fingerprints), group) for group in groups]
+    untruncated = []
+    for group in groups:
+        original = originals.get((group.location, group.fingerprints), group)
+        untruncated.append(group if group.is_text else original)
+    return untruncated
 
 
 def make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
@@ -478,7 +485,8 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     start = learned.index(True, 1) if document.has_prompt else min(TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
     answer_ids = ids[start : learned.index(False, start)]
-    answer = next(iter(document.row.references), encoder.read_response(ids[:start], answer_ids).answer)
+    response = encoder.read_response(ids[:start], answer_ids)
+    answer = document.row.references[0] if document.row.references else response.answer
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
     num_answer_tokens = len(answer_ids) - 1  # This counts the reasoning, but not the end token.

@@ -47,7 +47,8 @@ class PromptTask:
         max_tokens = self.sampling.max_tokens
         reasons: Counter[str] = Counter()
         examples: dict[str, str] = {}
-        for group in (row.group for row in rows):
+        for row in rows:
+            group = row.group
             (document,) = group.documents
             if len(document) + max_tokens > seq_len:
                 reason = (
@@ -61,10 +62,11 @@ class PromptTask:
                 continue
             report.drop(reason, group.location)
             reasons[reason] += 1
-            answer = "".join(document.row.references[:1])[-_SHOWN_CHARACTERS:]
+            references = document.row.references
+            answer = references[0][-_SHOWN_CHARACTERS:] if references else ""
             examples.setdefault(reason, f"{group.location}, with the answer {answer!r}")
         if not kept:
-            ((reason, _),) = reasons.most_common(1)
+            reason, _ = reasons.most_common(1)[0]
             raise ConfigError(f"no row of {name} can earn a reward: in {examples[reason]}, {reason}")
         return kept
 
@@ -76,7 +78,8 @@ class PromptTask:
         """
         documents = [group.documents[0] for group in shuffled(groups, seed)]
         rows = [self._trim_row(document.row.with_columns(columns)) for document in documents]
-        return pack_prompts([document.ids[:-1].tolist() for document in documents], rows, seq_len)
+        prompts = [document.ids[:-1].tolist() for document in documents]  # The last id is only the end token.
+        return pack_prompts(prompts, rows, seq_len)
 
     def _trim_row(self, row: RewardRow) -> RewardRow:
         """Remove the parts of a row that no reward reads, which may be large or have no JSON form."""
@@ -99,7 +102,8 @@ class PromptTask:
     def _check_reference(self, reward: Reward, references: Sequence[str], encoder: Encoder) -> str:
         """Return why no completion can earn a built-in reward, or "" if the shortest correct completion earns it."""
         # One readable reference answer is enough, so take the shortest of the readable ones.
-        reference = min(references, key=lambda text: (bool(check_reference(reward, text)), len(text)), default="")
+        readable = [text for text in references if not check_reference(reward, text)]
+        reference = min(readable or references, key=len, default="")
         problem = check_reference(reward, reference)
         if problem:
             return (

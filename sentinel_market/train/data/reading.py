@@ -101,16 +101,16 @@ class Source:
         self._num_first_rows = len(rows)
         self._has_splits = _has_training_rows(rows)
         ppm = parse_share(validation)
-        validation_rows = _read_validation(
-            files, validation if ppm is None else None, column_map, encoder=make_encoder(), report=report
-        )
+        named_validation = validation if ppm is None else None
+        validation_rows = _read_validation(files, named_validation, column_map, encoder=make_encoder(), report=report)
         if self._has_splits:
             rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
         else:
             report.unused_columns.add("split")  # It would leave no training row.
         if column_map.has_reset:
             distinct = _tell_copies_apart(rows + validation_rows, report)
-            rows, validation_rows = distinct[: len(rows)], distinct[len(rows) :]
+            validation_rows = distinct[len(rows) :]
+            rows = distinct[: len(rows)]
         self.name = files.name
         self.share = share
         self.rows = rows
@@ -118,7 +118,8 @@ class Source:
         self.validation_from = report.validation_from if validation_rows else files.name
         self._reopen = reopen
         self._block_tokens = size / 16  # The later blocks are smaller, so that little is read beyond the budget.
-        self._is_read = self._has_later_blocks = False
+        self._is_read = False
+        self._has_later_blocks = False
         self._ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
         self._column_map = column_map
         self._report = report
@@ -128,7 +129,8 @@ class Source:
         self, truncate: Truncate, seq_len: int, earlier: TrainedRows, *, seed: int, shared_prompts: set[bytes]
     ) -> list[DocumentGroup]:
         """Return the validation groups, and keep the rest of the first block for `read_epoch`."""
-        groups = self._train = truncate(self.name, self.rows, seq_len, report=self._report)
+        self._train = truncate(self.name, self.rows, seq_len, report=self._report)
+        groups = self._train
         if self.validation_rows:
             groups = truncate(self.validation_from, self.validation_rows, seq_len, report=self._report)
         elif not self._ppm:
@@ -169,16 +171,18 @@ class Source:
         self, truncate: Truncate, seq_len: int, held_out: HeldOut, earlier: TrainedRows
     ) -> Iterator[DocumentGroup]:
         """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
-        read_blocks = partial(self._read_blocks, truncate, seq_len, held_out)
-        has_trained, is_first_epoch = False, not self._is_read
-        for trained, untrained in map(earlier.separate, read_blocks()):
+        has_trained = False
+        is_first_epoch = not self._is_read
+        for block in self._read_blocks(truncate, seq_len, held_out):
+            trained, untrained = earlier.separate(block)
             has_trained |= bool(trained)
             if trained and is_first_epoch:
                 note = "an earlier stage has trained on the text, so it comes last, and cannot serve for validation"
                 self._report.notes[note] += len(trained)
             yield from cut_texts(untrained, seq_len)
         if has_trained:
-            for trained, _ in map(earlier.separate, read_blocks()):
+            for block in self._read_blocks(truncate, seq_len, held_out):
+                trained, _ = earlier.separate(block)
                 for group in cut_texts(trained, seq_len):
                     self._report.repeated_tokens += group.num_tokens
                     yield group
@@ -198,8 +202,9 @@ class Source:
             self._has_later_blocks = True
             if self._has_splits:
                 block = _drop_other_splits(block, report)
-            with suppress(ConfigError):  # No row of this block is left, which the report shows.
-                yield _drop_overlap(truncate(self.name, block, seq_len, report=report), held_out, report)
+            with suppress(ConfigError):  # Truncation has dropped every row of this block, and has reported that.
+                groups = truncate(self.name, block, seq_len, report=report)
+                yield _drop_overlap(groups, held_out, report)
 
 
 def read_sources(
@@ -311,7 +316,9 @@ def _read_validation(
             report.left_out += given.left_out
     for files in (source.validation, source.test):
         if files and not validation_rows and validation is not None:
-            label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")
+            label = files[0].name
+            if len(files) > 1:
+                label += f" and {len(files) - 1} more"
             opened += files
             try:
                 validation_rows = read(label, files)
@@ -352,10 +359,15 @@ def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[Encod
 
 def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
     """Give each row its own identity if most rows are copies. They are then placeholders for the tasks of `reset`."""
-    if 2 * len({row.group.fingerprints for row in rows}) > len(rows):
+    num_distinct = len({row.group.fingerprints for row in rows})
+    if num_distinct > len(rows) / 2:
         return rows
     report.notes["copies may be in both splits, because reset is assumed to draw the task"] = len(rows)
-    return [replace(row, group=row.group.with_identity(index.to_bytes(8))) for index, row in enumerate(rows)]
+    distinct = []
+    for index, row in enumerate(rows):
+        group = row.group.with_identity(index.to_bytes(8))
+        distinct.append(replace(row, group=group))
+    return distinct
 
 
 def _drop_overlap(groups: list[DocumentGroup], held_out: HeldOut, report: DataReport) -> list[DocumentGroup]:

@@ -23,7 +23,7 @@ _MAX_SPAN_CHARACTERS: Final = 300
 _ESTIMATE: Final = (
     "A dry run reads only this sample. The sizes and shares below are estimates, and so are the steps, the time and "
     "any price. The sequence length, the validation set and the remarks on rows hold for the sample. Only the real run "
-    "compares the data with earlier stages.",
+    "compares the data with earlier stages."
 )
 # This matches between a tag that ends a line and one that begins the next, where the turns of a chat usually meet.
 _END_OF_TURN: Final = re.compile(r"(?<=>\n)(?=<)")
@@ -122,23 +122,21 @@ class DataReport:
 
     def sentences(self) -> list[str]:
         """Return the report in plain sentences, without the example. They are safe to print."""
+        sentences = [f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}."]
+        if self.is_estimate:
+            sentences.append(_ESTIMATE)
+        sentences += self._size_sentences()
         shares = [f"{100 * count / self.tokens:.1f} % of the tokens are from {name}." for name, count in self.sources]
-        sentences = [
-            f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}.",
-            *(_ESTIMATE if self.is_estimate else ()),
-            *self._size_sentences(),
-            *_limit_sentences(shares),
-            self._validation_sentence(),
-        ]
-        return [*map(escape_controls, sentences), *self.remarks()]
+        sentences += _limit_sentences(shares)
+        sentences.append(self._validation_sentence())
+        return [escape_controls(sentence) for sentence in sentences] + self.remarks()
 
     def remarks(self) -> list[str]:
         """Return the sentences on the rows, columns and files that were changed or skipped. They are safe to print."""
-        notes = sorted(self.notes.items(), key=lambda item: (-item[1], item[0]))
-        sentences = [
-            *_limit_sentences([_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]),
-            *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),
-        ]
+        drops = [_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]
+        most_frequent_first = sorted(self.notes, key=lambda note: (-self.notes[note], note))
+        notes = [f"In {format_count(self.notes[note], 'row')}, {note}." for note in most_frequent_first]
+        sentences = _limit_sentences(drops) + _limit_sentences(notes)
         if self.reward_columns:
             sentences.append(f"Columns for your Python code: {_format_names(self.reward_columns)}.")
         if self.unused_columns:
@@ -229,7 +227,9 @@ class DataReport:
 
     def to_json(self) -> dict[str, Any]:
         """Return the whole report in the types of JSON. Nothing is shortened."""
-        content = {name: sorted(value) if isinstance(value, set) else value for name, value in vars(self).items()}
+        content = {}
+        for name, value in vars(self).items():
+            content[name] = sorted(value) if isinstance(value, set) else value
         for name in ("example", "rejected_example"):
             content[name] = [vars(span) for span in content[name]]
         return content
@@ -239,9 +239,12 @@ def _span_lines(spans: list[Span], learned_label: str, width: int) -> list[str]:
     lines = []
     for span in spans[:_MAX_SPANS]:
         label = learned_label if span.learned else "reads".ljust(len(learned_label))
-        turns = map(escape_controls, _END_OF_TURN.split(_shorten(span.text)))
-        wrapped = [line for turn in turns for line in textwrap.wrap(turn, width - len(label))] or [""]
-        lines += [label + wrapped[0], *(" " * len(label) + line for line in wrapped[1:])]
+        wrapped = []
+        for turn in _END_OF_TURN.split(_shorten(span.text)):
+            wrapped += textwrap.wrap(escape_controls(turn), width - len(label))
+        for line in wrapped or [""]:
+            lines.append(label + line)
+            label = " " * len(label)  # Only the first line shows the label.
     if len(spans) > _MAX_SPANS:
         lines.append(f"and {format_count(len(spans) - _MAX_SPANS, 'more part')}")
     return lines

@@ -57,7 +57,9 @@ def parse_share(validation: object) -> int | None:
     if not (is_number or is_numeric_text):
         return None
     text = str(validation)
-    share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+    share = float(text.removesuffix("%"))
+    if text.endswith("%"):
+        share /= 100
     if not 0 <= share < 1:
         raise ConfigError(f"--validation {text} is not a valid fraction; pass a value such as 0.1 or 0, or a file")
     return max(1, round(share * PPM)) if share else 0
@@ -82,11 +84,16 @@ def split_off_validation(
         shared_prompts: The hashes of the prompts that may be on both sides.
     """
     total = count_tokens(groups)
-    train, validation, rows = list(trained), [], []
-    max_undivided = max(wanted, _MAX_UNDIVIDED_TOKENS if len(groups) > 1 else _MIN_END_TOKENS)
+    train = list(trained)
+    validation = []
+    rows = []
+    # A lone text is divided even if it is short, because nothing else could serve for validation.
+    short_text_tokens = _MAX_UNDIVIDED_TOKENS if len(groups) > 1 else _MIN_END_TOKENS
+    max_undivided = max(wanted, short_text_tokens)
     for group in groups:
         if group.num_tokens > max_undivided and group.is_text:
-            beginning, end = group.split_end(max(group.num_tokens * wanted // total, _MIN_END_TOKENS))
+            end_tokens = max(group.num_tokens * wanted // total, _MIN_END_TOKENS)
+            beginning, end = group.split_end(end_tokens)
             train.append(beginning)
             validation.append(end)
         else:
@@ -101,12 +108,15 @@ def split_off_validation(
         if size < 2 * missing:
             chosen.append(key)
             missing -= size
-    if not (chosen or validation):
-        chosen = sorted(sizes, key=sizes.__getitem__)[:1]
+    if sizes and not (chosen or validation):  # Every cluster is too large, so the smallest is taken.
+        chosen = [min(sizes, key=lambda key: sizes[key])]
     if not train:
         chosen = chosen[: len(sizes) - 1]  # Keep at least one cluster for training.
-    validation += [group for key in chosen for group in clusters.pop(key)]
-    return train + [group for cluster in clusters.values() for group in cluster], validation
+    for key in chosen:
+        validation += clusters.pop(key)
+    for cluster in clusters.values():
+        train += cluster
+    return train, validation
 
 
 def count_tokens(groups: Sequence[DocumentGroup]) -> int:
@@ -125,8 +135,10 @@ def _find_clusters(groups: Sequence[DocumentGroup], seed: int) -> dict[bytes, li
     clusters: dict[bytes, list[DocumentGroup]] = {}
     for group in groups:
         # A cluster's key comes from the shortest group that is a prefix of `group`. The seed shuffles the keys.
-        shortest = next((start for start in group.fingerprints if start in complete), group.fingerprints[-1])
-        clusters.setdefault(blake3(f"{seed}:".encode() + shortest).digest(), []).append(group)
+        prefixes = [fingerprint for fingerprint in group.fingerprints if fingerprint in complete]
+        shortest = prefixes[0] if prefixes else group.fingerprints[-1]
+        key = blake3(f"{seed}:".encode() + shortest).digest()
+        clusters.setdefault(key, []).append(group)
     return clusters
 
 
@@ -223,7 +235,9 @@ def remove_overlap(
     removed: list[DocumentGroup] = []
     for group in train:
         *prefixes, identity = group.fingerprints
-        if group.num_omitted < distances[identity] or not complete.isdisjoint(prefixes):
+        has_validation_tokens = group.num_omitted < distances[identity]
+        continues_validation_chat = not complete.isdisjoint(prefixes)
+        if has_validation_tokens or continues_validation_chat:
             removed.append(group)
         else:
             kept.append(group)

@@ -81,7 +81,8 @@ def read_chat_template(folder: Path) -> TemplateSource:
     for path in (*sorted(folder.glob("additional_chat_templates/*.jinja")), default):
         require_contained(path, folder)
         require_file(path, str(folder))
-        templates["default" if path == default else path.stem] = path.read_text(encoding="utf-8", errors="replace")
+        name = "default" if path == default else path.stem
+        templates[name] = path.read_text(encoding="utf-8", errors="replace")
     return templates if len(templates) > 1 else templates["default"]
 
 
@@ -98,7 +99,9 @@ def saved_stop_ids(folder: Path) -> list[int]:
 def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int], *, chat: bool) -> dict[str, Any]:
     """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
     encoder = Encoder(tokenizer)
-    ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
+    ends = {encoder.end_id}
+    if chat:
+        ends.add(encoder.end_of_answer_id)
     ends.update(token for token in stop_ids if token < len(tokenizer))
     return {"do_sample": False, "eos_token_id": sorted(ends), "pad_token_id": encoder.end_id}
 
@@ -111,9 +114,11 @@ def count_token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, int]:
     is_byte_level = "ByteLevel" in repr(tokenizer.backend_tokenizer.decoder)
     sizes = {}
     for token, index in tokenizer.get_vocab().items():
-        # SentencePiece writes a single byte as <0xAB>, and a space as U+2581.
-        text = re.sub("^<0x..>$|\u2581", " ", token)
-        sizes[index] = len(token if is_byte_level else text.encode())
+        if is_byte_level:  # Each character stands for one byte.
+            sizes[index] = len(token)
+        else:  # SentencePiece writes a single byte as <0xAB>, and a space as U+2581.
+            text = re.sub("^<0x..>$|\u2581", " ", token)
+            sizes[index] = len(text.encode())
     for index, added in tokenizer.added_tokens_decoder.items():
         sizes[index] = 0 if added.special else len(added.content.encode())
     return sizes

@@ -62,7 +62,7 @@ _REFUSED_SETTINGS: Final = {
     "auto_map": "which asks for custom code; remove that setting if the tokenizer works without its code",
     "fast_tokenizer_files": "which names other files; copy the right one to tokenizer.json, and remove that setting",
 }
-"""Leaving out one of these could give other tokens in silence."""
+"""These settings are refused, because ignoring them could silently change the tokens."""
 _MAX_TOKEN_ID: Final = 4_000_000
 """Saving a tokenizer takes memory in proportion to its highest id."""
 

@@ -27,7 +27,9 @@ _MAX_IMPORTED_BYTES: Final = 1 << 31
 
 def encode_trained(groups: Iterable[DocumentGroup]) -> bytes:
     """Return the file's entries for these training groups."""
-    entries = [(key, group.num_omitted) for group in groups for key in _list_keys(group)]
+    entries = []
+    for group in groups:
+        entries += [(key, group.num_omitted) for key in _list_keys(group)]
     return np.array(entries, np.int64).tobytes()
 
 
@@ -69,12 +71,15 @@ class TrainedRows:
         parts = [np.array([[1 << 56, 0]])]  # This key is above all others, so each search ends at an entry.
         for path in map(_path, corpus_digests):
             try:
-                parts.append(np.frombuffer(zlib.decompress(path.read_bytes()), np.int64).reshape(-1, 2))
+                content = zlib.decompress(path.read_bytes())
+                parts.append(np.frombuffer(content, np.int64).reshape(-1, 2))
             except (OSError, zlib.error):
                 self.missing.append(path)
-        entries = np.concatenate(parts).T
+        keys, num_omitted = np.concatenate(parts).T
         # The entries are sorted by key, and a key's smallest `num_omitted` comes first.
-        self._entries = entries.take(np.lexsort(entries[::-1]), axis=1)
+        order = np.lexsort((num_omitted, keys))
+        self._keys = keys[order]
+        self._num_omitted = num_omitted[order]
 
     def separate(self, groups: list[DocumentGroup]) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
         """Return the trained groups and the untrained groups.
@@ -82,20 +87,24 @@ class TrainedRows:
         A text whose end is untrained is divided between the two. A chat counts as trained if one of its answers is
         trained, unless that answer belongs to a common opening, such as a greeting.
         """
-        if len(self._entries.T) == 1:
+        if len(self._keys) == 1:  # There is only the key that ends each search.
             return [], groups
         keys = [key for group in groups for key in _list_keys(group)]
         untrained_tokens = self._look_up(keys)
 
         common = find_common_prefixes(groups)
-        trained, untrained = [], []
+        trained = []
+        untrained = []
         for group in groups:
-            own = ({*group.fingerprints} - common) | {group.fingerprints[-1], group.row_digest}
-            count = min(untrained_tokens.get(_key(fingerprint), math.inf) for fingerprint in own) - group.num_omitted
-            if count >= group.num_tokens:
+            own_hashes = set(group.fingerprints) - common
+            own_hashes |= {group.fingerprints[-1], group.row_digest}
+            untrained_in_row = min(untrained_tokens.get(_key(own), math.inf) for own in own_hashes)
+            # The untrained tokens are at the end of the row, and this group ends `num_omitted` tokens before that.
+            untrained_in_group = untrained_in_row - group.num_omitted
+            if untrained_in_group >= group.num_tokens:
                 untrained.append(group)
-            elif count > 0 and group.is_text:
-                beginning, end = group.split_end(count)
+            elif untrained_in_group > 0 and group.is_text:
+                beginning, end = group.split_end(int(untrained_in_group))
                 trained.append(beginning)
                 untrained.append(end)
             else:
@@ -110,8 +119,8 @@ class TrainedRows:
 
     def _look_up(self, keys: list[int]) -> dict[int, int]:
         """Return the smallest `num_omitted` for each of these keys that is trained. It may have other keys too."""
-        positions = self._entries[0].searchsorted(keys)
-        return dict(self._entries.T[positions].tolist())
+        positions = self._keys.searchsorted(keys)
+        return dict(zip(self._keys[positions].tolist(), self._num_omitted[positions].tolist(), strict=True))
 
 
 def _list_keys(group: DocumentGroup) -> Iterable[int]:

@@ -117,7 +117,8 @@ def drop_long_pairs(
     Raises:
         ConfigError: No pair is left.
     """
-    suggested_seq_len = max((row.group.num_tokens for row in rows if row.group.num_tokens <= max_seq_len), default=0)
+    pair_lengths = [row.group.num_tokens for row in rows]
+    suggested_seq_len = max((length for length in pair_lengths if length <= max_seq_len), default=0)
     groups = []
     for row in rows:
         if row.group.num_tokens <= seq_len:
@@ -137,6 +138,7 @@ def cut_texts(groups: Iterable[DocumentGroup], seq_len: int) -> Iterator[Documen
     """Yield the groups, with each text that is longer than `seq_len` positions in pieces."""
     for group in groups:
         if len(group.documents[0]) > seq_len:
-            yield from (group.piece(start, seq_len) for start in range(0, group.num_tokens, seq_len))
+            for start in range(0, group.num_tokens, seq_len):
+                yield group.piece(start, seq_len)
         else:
             yield group

@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from io import BufferedIOBase, BufferedReader
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -75,7 +74,8 @@ class LineCounter:
     def count(self, rows: Iterable[Row], *, is_plain_file: bool) -> Iterator[Row]:
         """Yield the rows of a file. Each line of a plain text counts as a row. Raises ConfigError."""
         for row in rows:
-            self._total += row["text"].count("\n") if is_plain_file and row else 1
+            is_text_chunk = is_plain_file and not isinstance(row, BrokenLine)
+            self._total += row["text"].count("\n") if is_text_chunk else 1
             if isinstance(row, BrokenLine):
                 self._broken.append(row)
                 self.require_few_broken(_EARLY_BROKEN_LINES)
@@ -147,7 +147,9 @@ def as_row(value: Any) -> Row:
     """Wrap a bare value in a row: a list becomes `messages`, and a string `text`."""
     if isinstance(value, dict):
         return value
-    return {"messages" if isinstance(value, list) else "text": value}
+    if isinstance(value, list):
+        return {"messages": value}
+    return {"text": value}
 
 
 class ArrowRow(dict[str, Any]):
@@ -225,7 +227,7 @@ def _decode(path: Path, data: bytes, first_line: int) -> str:
     except UnicodeDecodeError:
         text = data.decode("utf-8-sig", "surrogateescape")
     text = text.replace("\r\n", "\n").replace("\r", "\n")
-    # A file is binary or in another encoding if it begins with bad bytes in over a tenth of its lines.
+    # A file is binary or in another encoding if over a tenth of the lines of its first chunk have bad bytes.
     bad_lines = _find_bad_lines(text, first_line) if first_line == 1 else []
     if 10 * len(bad_lines) > text.count("\n"):
         raise error_class(f"{path} is not UTF-8 text (line {bad_lines[0]}); {way_out}")
@@ -238,10 +240,13 @@ def _find_bad_lines(text: str, first_line: int) -> list[int]:
 
 
 def _text_rows(path: Path, text: str, first_line: int) -> Iterator[Row]:
-    """Yield a chunk of plain text without its broken lines, and then those."""
+    """Yield a chunk of plain text without its broken lines, and then a `BrokenLine` for each of them."""
     bad_lines = _find_bad_lines(text, first_line)
-    yield {"text": "".join(filterfalse(has_bad_characters, _lines(text))) if bad_lines else text}
-    yield from (BrokenLine(path, number, _NOT_TEXT) for number in bad_lines)
+    if bad_lines:
+        text = "".join(line for line in _lines(text) if not has_bad_characters(line))
+    yield {"text": text}
+    for number in bad_lines:
+        yield BrokenLine(path, number, _NOT_TEXT)
 
 
 def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
@@ -265,9 +270,12 @@ def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
             if is_json_array:
                 bad_lines = _find_bad_lines(text, first_line)
                 if bad_lines:
-                    line, problem = bad_lines[0], _NOT_TEXT
+                    line = bad_lines[0]
+                    problem = _NOT_TEXT
                 raise ConfigError(f"line {line} of {path} {problem}") from None
-            yield from (BrokenLine(path, line + index, problem) for index in range(skipped.rstrip().count("\n") + 1))
+            num_skipped = skipped.rstrip().count("\n") + 1
+            for number in range(line, line + num_skipped):
+                yield BrokenLine(path, number, problem)
             end = position + len(skipped)
             continue
         # If the whole file is one array, its items are the rows.
@@ -289,7 +297,7 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
         strict=True,
         skipinitialspace=f"{delimiter} " in header,
     )
-    rows = filter(None, reader)
+    rows = (cells for cells in reader if cells)  # An empty line has no cells.
     try:
         columns = [name.strip() or f"column_{number}" for number, name in enumerate(next(rows), 1)]
         repeated = [name for name, count in Counter(columns).items() if count > 1]
@@ -307,7 +315,9 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
                 )
                 yield BrokenLine(path, reader.line_num, problem)
             else:
-                yield dict.fromkeys(columns) | dict(zip(columns, cells, strict=False))
+                row: Row = dict.fromkeys(columns)  # A short line leaves its last cells None.
+                row.update(zip(columns, cells, strict=False))
+                yield row
     except csv.Error:
         raise ConfigError(
             f'{path} has a misplaced " in or before line {reader.line_num}; quote the whole cell and write "" inside it'

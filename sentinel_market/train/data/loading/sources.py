@@ -93,11 +93,11 @@ def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
     """Return whether this is a list of sources. In a list of rows, each row is a dict or a list of messages."""
     if not isinstance(data, list | tuple):
         return False
-    # A `DatasetDict` is a dict too.
-    return any(
-        isinstance(item, str | os.PathLike | DataSource) or hasattr(item, "with_format") or _is_arrow_table(item)
-        for item in data
-    )
+    for item in data:
+        is_dataset = hasattr(item, "with_format")  # This tells a `DatasetDict` from a row, which is a dict too.
+        if is_dataset or isinstance(item, str | os.PathLike | DataSource) or _is_arrow_table(item):
+            return True
+    return False
 
 
 def _is_arrow_table(data: object) -> TypeGuard[ArrowTable]:
@@ -115,15 +115,21 @@ def get_data_name(data: Data) -> str:
 
 def infer_split(name: str) -> Split | None:
     """Return the split that a word of this name indicates, as in `train-00001` or `myTestSet`. The last word wins."""
-    return next(filter(None, reversed(_splits_of_words(name))), None)
+    for split in reversed(_splits_of_words(name)):
+        if split:
+            return split
+    return None
 
 
 def _splits_of_words(name: str) -> list[Split | None]:
     """Return for each word of a name the split that it indicates, or None."""
-    # Separate the words of camelCase, join "held-out" to "heldout", and ignore endings as in "testset".
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
-    words = re.findall(r"[a-z]+", re.sub(r"[\W_]out\b", "out", spaced))
-    return [_SPLIT_WORDS.get(re.sub("(set|data|s)$", "", word)) for word in words]
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()  # "myTest" becomes "my test".
+    joined = re.sub(r"[\W_]out\b", "out", spaced)  # "held-out" becomes "heldout".
+    splits = []
+    for word in re.findall(r"[a-z]+", joined):
+        stem = re.sub("(set|data|s)$", "", word)  # "testset" becomes "test".
+        splits.append(_SPLIT_WORDS.get(stem))
+    return splits
 
 
 def open_sources(data: Data) -> list[DataSource]:
@@ -174,7 +180,8 @@ def open_source(data: Data, position: str = "") -> DataSource:
         files = [match for match in matches if match.is_file()]
         if files:
             left_out = [f"{match} is not a file" for match in matches if not match.is_file() and "**" not in name]
-            return _files_source(name, Path(os.path.commonpath([file.parent for file in files])), files, left_out)
+            common_folder = Path(os.path.commonpath([file.parent for file in files]))
+            return _files_source(name, common_folder, files, left_out)
         has_file_suffix = is_table(path) or get_format_suffix(path) in (".txt", ".md")
         if _HUB_NAME.fullmatch(name) and not has_file_suffix and not path.parent.exists():
             return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
@@ -213,7 +220,8 @@ def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> Dat
 
 def _walk(folder: Path) -> tuple[list[Path], list[str]]:
     """Return all files below a folder, and a sentence for each entry that is passed over."""
-    files, left_out = [], []
+    files = []
+    left_out = []
     for entry in sorted(folder.iterdir()):
         if entry.name.startswith("."):
             left_out.append(f"{entry} is hidden")
@@ -231,24 +239,29 @@ def _walk(folder: Path) -> tuple[list[Path], list[str]]:
 def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str]) -> DataSource:
     """Open the files below `folder` and guess their splits. Skip caches, and metadata files next to tables."""
     if any(is_table(file) and not _is_metadata(file) for file in files):
-        left_out = [*(f"{file} only describes the data" for file in files if _is_metadata(file)), *left_out]
+        metadata_notes = [f"{file} only describes the data" for file in files if _is_metadata(file)]
+        left_out = metadata_notes + left_out
         files = [file for file in files if not _is_metadata(file)]
-    left_out = [*left_out, *(f"{file} is a cache file of the datasets library" for file in files if _is_cache(file))]
+    cache_notes = [f"{file} is a cache file of the datasets library" for file in files if _is_cache(file)]
+    left_out = left_out + cache_notes
     files = [file for file in files if not _is_cache(file)]
     if not files:
         raise ConfigError(f"the folder {name} has no files; put your texts or examples in it")
-    data_files = [replace(_open_file(file), split=_split_of_path(file.relative_to(folder))) for file in files]
+    data_files = []
+    for file in files:
+        split = _split_of_path(file.relative_to(folder))
+        data_files.append(replace(_open_file(file), split=split))
     text_splits = [data_file.split for data_file in data_files if data_file.is_plain_file]
     few_name_a_split = text_splits.count(None) > 0.9 * len(text_splits)
-    if "train" not in text_splits or set(text_splits) <= {"train", None} or few_name_a_split:
+    has_both_splits = "train" in text_splits and ("validation" in text_splits or "test" in text_splits)
+    if few_name_a_split or not has_both_splits:
         # A name such as driving-test.txt can contain a split word by chance. So unless the texts look like a training
         # and a validation split, only exact names such as test.txt and test/ count.
         for index, file in enumerate(files):
             if not is_table(file):
                 relative = file.relative_to(folder)
-                data_files[index] = replace(
-                    data_files[index], split=_exact_split([*relative.parent.parts, _stem(file)])
-                )
+                split = _exact_split([*relative.parent.parts, _stem(file)])
+                data_files[index] = replace(data_files[index], split=split)
     return _by_split(name, data_files, left_out)
 
 
@@ -282,7 +295,10 @@ def _split_of_path(relative: Path) -> Split | None:
 
 def _exact_split(names: Sequence[str]) -> Split | None:
     """Return the split of the last name that is exactly a split word, such as `test`."""
-    return next(filter(None, (_SPLIT_WORDS.get(name.lower()) for name in reversed(names))), None)
+    for name in reversed(names):
+        if name.lower() in _SPLIT_WORDS:
+            return _SPLIT_WORDS[name.lower()]
+    return None
 
 
 def _open_file(file: Path) -> DataFile:
@@ -330,8 +346,10 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
     if isinstance(data, datasets.Dataset | datasets.IterableDataset):
         return [_open_dataset(name, data)]
     if isinstance(data, datasets.DatasetDict | datasets.IterableDatasetDict) and data:
-        names = {split: f"the split {split} of {name}" for split in sorted(map(str, data))}
-        return [_open_dataset(label, data[split], infer_split(split)) for split, label in names.items()]
+        files = []
+        for split in sorted(map(str, data)):
+            files.append(_open_dataset(f"the split {split} of {name}", data[split], infer_split(split)))
+        return files
     raise ConfigError(
         f"{name} cannot be read as data; pass a path, a DataFrame, a list of paths or of dicts such as "
         "{'text': ...} or {'input_ids': ...}, Dataset.from_dict(columns), or IterableDataset.from_generator(function)"
@@ -340,10 +358,10 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
 
 def _open_dataset(name: str, dataset: Any, split: Split | None = None) -> DataFile:
     # The card of a dataset on the hub usually states the rows of each split.
-    stated = getattr((dataset.info.splits or {}).get(str(dataset.split)), "num_examples", 0)
-    return DataFile(
-        name, _dataset_rows(name, dataset), split, num_rows=getattr(dataset, "num_rows", stated or _ENDLESS)
-    )
+    split_infos = dataset.info.splits or {}
+    stated_rows = getattr(split_infos.get(str(dataset.split)), "num_examples", 0)
+    num_rows = getattr(dataset, "num_rows", stated_rows or _ENDLESS)
+    return DataFile(name, _dataset_rows(name, dataset), split, num_rows=num_rows)
 
 
 def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
@@ -373,11 +391,13 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
             dataset = dataset.with_format(None)
         features = dataset.features or {}  # A stream may not know them.
         class_names = {column: kind.names for column, kind in features.items() if hasattr(kind, "int2str")}
-        for row in map(ArrowRow, map(_as_json_types, dataset)):
+        for stored in dataset:
+            row = ArrowRow(_as_json_types(stored))
             # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
             for column in class_names.keys() & row.keys():
-                if type(row[column]) is int:
-                    row[column] = class_names[column][row[column]] if row[column] >= 0 else None
+                class_id = row[column]
+                if type(class_id) is int:
+                    row[column] = class_names[column][class_id] if class_id >= 0 else None
             yield row
     except Exception as error:  # noqa: BLE001 (decoders and transforms can raise anything)
         raise ConfigError(

@@ -12,7 +12,6 @@ import math
 import re
 import warnings
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 from typing import Any, Final
 
 from sentinel_market.train.data.errors import DropRowError
@@ -62,8 +61,9 @@ def read_text(cell: Any) -> str:
 
 def require_valid_characters(cell: Any) -> None:
     """Raise DropRowError if a text anywhere in the cell has characters that no tokenizer takes."""
-    if any(isinstance(value, str) and has_bad_characters(value) for value in leaves(cell, with_keys=True)):
-        raise DropRowError("the text contains NUL or invalid characters")
+    for value in leaves(cell, with_keys=True):
+        if isinstance(value, str) and has_bad_characters(value):
+            raise DropRowError("the text contains NUL or invalid characters")
 
 
 def leaves(cell: Any, *, with_keys: bool = False) -> Iterator[Any]:
@@ -72,7 +72,9 @@ def leaves(cell: Any, *, with_keys: bool = False) -> Iterator[Any]:
     while pending:
         value = pending.pop()
         if isinstance(value, dict):
-            pending += [*value, *value.values()] if with_keys else value.values()
+            if with_keys:
+                pending += value.keys()
+            pending += value.values()
         elif isinstance(value, list):
             pending += value
         else:
@@ -152,8 +154,12 @@ def list_columns(row: dict[str, Any]) -> str:
 
 def common_prefix_length(first: Iterable[object], second: Iterable[object]) -> int:
     """Return the length of the common prefix of two texts, or of two lists of messages or tokens."""
-    pairs = zip(first, second, strict=False)
-    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    length = 0
+    for left, right in zip(first, second, strict=False):
+        if left != right:
+            break
+        length += 1
+    return length
 
 
 def get_role(raw_message: Any) -> str:

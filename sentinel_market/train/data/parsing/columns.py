@@ -188,11 +188,7 @@ class ColumnMap:
             f"--map {text} is not valid; write prompt=COLUMN,{forms}, "
             f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed; --prompt joins several columns"
         )
-        keywords = _parse_map_items(text, usage)
-        ignored = frozenset(column for column, keyword in keywords.items() if keyword == "ignore")
-        layout = cast(Layout, {column: keyword for column, keyword in keywords.items() if column not in ignored})
-        companions = {column: meaning for column, meaning in layout.items() if meaning in _MAPPABLE_COMPANIONS}
-        main = {column: meaning for column, meaning in layout.items() if column not in companions}
+        main, companions, ignored = _sort_columns(_parse_map_items(text, usage))
         if pairs and completion:
             raise ConfigError("preference pairs have no --completion; use --map chosen=COLUMN,rejected=COLUMN")
         templates = []
@@ -208,7 +204,7 @@ class ColumnMap:
         learned_columns = [column.lower() for column, meaning in main.items() if meaning != "prompt"]
         if not pairs and any(column in REJECTED_COLUMNS for column in learned_columns):
             raise ConfigError(f"--map {text} would train on the rejected answers; map the chosen ones instead")
-        return cls(main, cast(Layout, companions), ignored, tuple(templates), pairs, prompts)
+        return cls(main, companions, ignored, templates=tuple(templates), pairs=pairs, prompts=prompts)
 
     def select(self, row: Row) -> Row:
         """Return a row without its ignored columns. Each filled template replaces the columns that it reads.
@@ -216,7 +212,9 @@ class ColumnMap:
         Raises:
             DropRowError: A template cannot be filled.
         """
-        consumed = {column for template in self.templates for column in template.get_columns(row)}
+        consumed = set()
+        for template in self.templates:
+            consumed |= template.get_columns(row)
         hidden = self.ignored | (consumed - self.main.keys() - self.companions.keys())
         built: Row = {template.flag: template.fill(row) for template in self.templates}
         prompts = (cell for column, cell in row.items() if column.lower() in ("prompt", *CHAT_COLUMNS))
@@ -230,15 +228,16 @@ class ColumnMap:
         main = self.main or _known_layout(row)
         if list(main.values()) in (["prompt"], ["completion"]):
             main = _with_other_half(main, row)
-        return self.with_companions(main, row) if main and main.keys() <= row.keys() else {}
+        if main and main.keys() <= row.keys():
+            return self.with_companions(main, row)
+        return {}
 
     def with_companions(self, main: Layout, row: Row) -> Layout:
         """Return the layout of a row that has these main columns."""
-        # A column of text can hold a chat as JSON.
-        main = {
-            column: "messages" if meaning == "text" and as_message_list(row[column]) else meaning
-            for column, meaning in main.items()
-        }
+        main = dict(main)
+        for column in main:
+            if main[column] == "text" and as_message_list(row[column]):  # A column of text can hold a chat as JSON.
+                main[column] = "messages"
         allowed_companions = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
         if any((column.lower(), meaning) == ("instruction", "prompt") for column, meaning in main.items()):
             allowed_companions = allowed_companions | _ALPACA_INPUTS
@@ -268,14 +267,14 @@ def find_text_columns(rows: Sequence[Row]) -> list[str]:
 
     Whatever its name, such a column may be the story of a question, so it counts as context.
     """
-    texts = {
-        (column.lower(), cell)
-        for row in rows
-        for column, cell in row.items()
-        if isinstance(cell, str) and len(cell.split()) >= _SENTENCE_WORDS
-    }
-    counts = Counter(column for column, _ in texts if not _ANSWER_NAME.search(column))
-    return [column for column in counts if counts[column] > max(2, len(rows) / 2)]
+    sentences = set()
+    for row in rows:
+        for column, cell in row.items():
+            if isinstance(cell, str) and len(cell.split()) >= _SENTENCE_WORDS:
+                sentences.add((column.lower(), cell))
+    counts = Counter(column for column, _ in sentences if not _ANSWER_NAME.search(column))
+    threshold = max(2, len(rows) / 2)
+    return [column for column, count in counts.items() if count > threshold]
 
 
 def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
@@ -301,7 +300,9 @@ def propose_prompt(row: Row, layout: Layout, unseen: Sequence[str], *, answer: o
 
     If the row's `answer` is one digit or capital letter, and not itself a choice, a list of choices gets such labels.
     """
-    lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
+    lines = []
+    for name in ("prompt", "input"):
+        lines += [f"{{{column}}}" for column in layout if layout[column] == name]
     for column in unseen:
         is_label = re.fullmatch("[0-9A-Z]", str(answer)) and answer not in leaves(parse_stored(row[column]))
         if is_label and column.lower() in _CHOICE_LISTS:
@@ -330,7 +331,7 @@ def _require_compatible(fields: set[Field], usage: str, *, pairs: bool, prompts:
         formats = [{"prompt", "chosen", "rejected"}]
     elif not prompts:
         formats += [{"text"}, {"segments"}, {"input_ids"}]
-    if not any(map(fields.issubset, formats)):
+    if not any(fields <= allowed for allowed in formats):
         raise ConfigError(usage)
 
 
@@ -340,7 +341,9 @@ def _parse_map_items(text: str, usage: str) -> dict[str, str]:
     for item in filter(str.strip, text.split(",")):
         keyword, _, value = map(str.strip, item.partition("="))
         takes_several = keyword in _TAKE_SEVERAL_COLUMNS
-        for column in map(str.strip, value.split("+") if takes_several else [value]):
+        names = value.split("+") if takes_several else [value]
+        for name in names:
+            column = name.strip()
             if not column:
                 raise ConfigError(usage)
             if keywords.get(column) == keyword:
@@ -353,11 +356,30 @@ def _parse_map_items(text: str, usage: str) -> dict[str, str]:
     return keywords
 
 
+def _sort_columns(keywords: dict[str, str]) -> tuple[Layout, Layout, frozenset[str]]:
+    """Divide the result of `_parse_map_items` into the main, the companion and the ignored columns."""
+    main: Layout = {}
+    companions: Layout = {}
+    ignored = set()
+    for column, keyword in keywords.items():
+        meaning = cast(Field, keyword)
+        if keyword == "ignore":
+            ignored.add(column)
+        elif keyword in _MAPPABLE_COMPANIONS:
+            companions[column] = meaning
+        else:
+            main[column] = meaning
+    return main, companions, frozenset(ignored)
+
+
 def _with_other_half(main: Layout, row: Row) -> Layout:
     """Add the completion to a prompt, or the prompt to a completion, by its usual name. Return {} if that fails."""
     spelling = {name: column for name, column in by_lower_name(row).items() if column not in main}
     if "completion" in main.values():
-        return next(({spelling[name]: "prompt", **main} for name in PROMPT_COLUMNS if name in spelling), {})
+        for name in PROMPT_COLUMNS:
+            if name in spelling:
+                return {spelling[name]: "prompt", **main}
+        return {}
     answers = [spelling[name] for name in (*COMPLETION_COLUMNS, "answer", "solution") if name in spelling]
     return {**main, answers[0]: "completion"} if len(answers) == 1 else {}
 
@@ -365,14 +387,19 @@ def _with_other_half(main: Layout, row: Row) -> Layout:
 def _known_layout(row: Row) -> Layout:
     """Return the main columns of the known format that fits the row best, or {} if the row has no such format."""
     spelling = by_lower_name(row)
-    present: list[Layout] = [
-        {spelling[column]: meaning for column, meaning in layout.items()}
-        for layout in _KNOWN_LAYOUTS
-        if layout.keys() <= spelling.keys()
-    ]
+    present: list[Layout] = []
+    for known in _KNOWN_LAYOUTS:
+        if known.keys() <= spelling.keys():
+            present.append({spelling[name]: meaning for name, meaning in known.items()})
+
     # A table may mix formats. Each row then fills the columns of its own format, and leaves the others empty.
     # A column `text` never stands in for a prompt with an empty completion: it is often the same example, formatted.
-    partly_filled = [layout for layout in present if not all(is_empty(row[column]) for column in layout)]
-    not_text = [layout for layout in partly_filled if "text" not in layout.values()]
-    complete = [layout for layout in not_text if not any(is_empty(row[column]) for column in layout)]
-    return next(iter(complete + partly_filled + present), {})
+    partly_filled = []
+    for layout in present:
+        is_filled = [not is_empty(row[column]) for column in layout]
+        if all(is_filled) and "text" not in layout.values():
+            return layout
+        if any(is_filled):
+            partly_filled.append(layout)
+    candidates = partly_filled or present
+    return candidates[0] if candidates else {}

@@ -71,7 +71,7 @@ class TextExample:
 
     segments: tuple[tuple[str, bool], ...]
     may_quote: bool = False
-    """Whether it may be a found text, such as a web page, which only quotes its special tokens."""
+    """Whether special tokens in it may be mere quotations, as in a web page about language models."""
 
 
 @dataclass(frozen=True)
@@ -158,9 +158,11 @@ class RowReader:
                 texts = [self._messages.read_content(cell)]
             else:
                 are_alternatives = isinstance(cell, list) and not any(isinstance(item, dict) for item in cell)
-                are_alternatives &= column.lower() not in COMPLETION_COLUMNS
-                texts = list(map(read_any_as_text, cell if are_alternatives else [cell]))
-            return tuple(filter(None, texts))
+                if are_alternatives and column.lower() not in COMPLETION_COLUMNS:
+                    texts = [read_any_as_text(item) for item in cell]
+                else:
+                    texts = [read_any_as_text(cell)]
+            return tuple(text for text in texts if text)
         return ()
 
     def read_split(self) -> Split | None:
@@ -181,7 +183,9 @@ class RowReader:
         """Return the column and the cell of a field, or "" and None. Further columns of this field are unused."""
         columns = self._filled_columns(name)
         self.unused_columns.update(columns[1:])
-        return (columns[0], self._row[columns[0]]) if columns else ("", None)
+        if not columns:
+            return "", None
+        return columns[0], self._row[columns[0]]
 
     def _main_column(self, name: Field) -> str:
         return next(column for column, meaning in self._layout.items() if meaning == name)
@@ -218,9 +222,9 @@ class RowReader:
         flag = read_flag(cell)
         if column.lower() in ("label", "labels") and column not in self._column_map.companions:
             if "text" in self._layout.values():
-                select = (
-                    "" if flag is None else f"to train only on the texts where it is true, add --map label={column}; "
-                )
+                select = ""
+                if flag is not None:
+                    select = f"to train only on the texts where it is true, add --map label={column}; "
                 raise RefuseDataError(
                     f"has a text with a {column}; {select}to train on all texts, add --map ignore={column}; and to "
                     f"predict their labels, use --map prompt={self._main_column('text')},completion={column}"
@@ -271,7 +275,8 @@ class RowReader:
         kwargs = parse_stored(kwargs) if kwargs_column else {}
         if not isinstance(kwargs, dict):
             raise DropRowError(f"the column {kwargs_column} is not an object")
-        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, bool(self._filled_columns("input")))
+        has_input = bool(self._filled_columns("input"))
+        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, has_input=has_input)
 
     def _read_conversation(self) -> list[Message]:
         """Read a column of messages. In preference data, the prefix shared with the rejected chat is masked."""
@@ -313,7 +318,8 @@ class RowReader:
                 answers = answers[len(context) :]
         else:
             answers = [Message("assistant", self._read_completion(may_be_empty=not is_chat), learned=True)]
-        if [message.role for message in context[-1:] + answers[:1]] == ["assistant", "assistant"]:
+        has_prefill = context and context[-1].role == "assistant"
+        if has_prefill and answers and answers[0].role == "assistant":
             raise DropRowError(
                 "its prompt ends with an assistant message, which only GRPO continues; move that text to the start of "
                 "the completion"
@@ -329,8 +335,10 @@ class RowReader:
         if raw_messages:
             self.unused_columns.update(inputs)
             return as_context(self._messages.read_messages(raw_messages))
-        prompt = [] if inputs and is_empty(cell) else [self._read_plain("prompt")]
-        return [Message("user", "\n\n".join(prompt + texts))]
+        has_only_input = inputs and is_empty(cell)
+        if not has_only_input:
+            texts.insert(0, self._read_plain("prompt"))
+        return [Message("user", "\n\n".join(texts))]
 
     def _read_completion(self, *, may_be_empty: bool) -> str:
         """Read an answer that is a text, a list of parts, or any other JSON. `may_be_empty` allows `[]` and `{}`."""
@@ -361,7 +369,8 @@ class RowReader:
 
     def _require_context_in(self, messages: list[Message]) -> None:
         """Refuse a row with a context column, such as `passage`, whose text the model would not see."""
-        unseen = find_unseen_context(self._row, self._layout, "\n".join(message.content for message in messages))
+        seen_text = "\n".join(message.content for message in messages)
+        unseen = find_unseen_context(self._row, self._layout, seen_text)
         if unseen:
             is_plain = isinstance(self._first_cell("prompt")[1], str)
             _, answer = self._first_cell("completion")
@@ -401,10 +410,11 @@ class RowReader:
                 f"has a column {column} that is not a list of [prompt, answer] pairs; convert it, or put it into "
                 "the prompt with --prompt"
             )
-        roles = ("user", "assistant")
-        messages = self._messages.read_messages(
-            [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
-        )
+        turns = []
+        for prompt, answer in history:
+            turns.append({"role": "user", "content": prompt})
+            turns.append({"role": "assistant", "content": answer})
+        messages = self._messages.read_messages(turns)
         return as_context(messages) if self._rejected_cell() is not None else messages
 
     def _with_reasoning_column(self, answer: Message) -> Message:
@@ -420,9 +430,11 @@ class RowReader:
 
     def _rejected_cell(self) -> Any:
         """Return the rejected side of a preference pair, or None if the row is not a pair."""
-        others = (column for column in self._row if column not in self._layout)
-        cells = (self._row[column] for column in others if column.lower() in REJECTED_COLUMNS)
-        return next((cell for cell in cells if not is_empty(cell) and not is_boolean(cell)), None)
+        for column, cell in self._row.items():
+            is_rejected = column not in self._layout and column.lower() in REJECTED_COLUMNS
+            if is_rejected and not is_empty(cell) and not is_boolean(cell):
+                return cell
+        return None
 
     # ---- segments and token ids
 
@@ -430,7 +442,9 @@ class RowReader:
         """Read Axolotl's template-free format."""
         raw_segments = parse_stored(self._required_cell("segments"))
         segments = []
-        for raw in raw_segments if isinstance(raw_segments, list) else [raw_segments]:
+        if not isinstance(raw_segments, list):
+            raw_segments = [raw_segments]
+        for raw in raw_segments:
             learned = read_flag(raw.get("label")) if isinstance(raw, dict) else None
             if learned is None or not isinstance(raw.get("text"), str):
                 raise DropRowError('a segment is not of the form {"text": ..., "label": true or false}')
@@ -446,7 +460,9 @@ class RowReader:
         masks = [self._read_integers(column, len(ids)) for column in self._filled_columns("loss_mask")]
         if any(bit not in (0, 1) for mask in masks for bit in mask):
             raise RefuseDataError("has a loss mask with values other than 0 and 1; write 1 for each token to train on")
-        learned = [all(bits) for _, *bits in zip(ids, *masks, strict=True)]
+        learned = [True] * len(ids)
+        for mask in masks:
+            learned = [wanted and bit == 1 for wanted, bit in zip(learned, mask, strict=True)]
         attended = [1] * len(ids)
         if "attention_mask" in list_columns:
             attended = self._read_integers(list_columns["attention_mask"], len(ids))
@@ -462,7 +478,8 @@ class RowReader:
         # A row is packed if its attention mask numbers its examples, its positions restart, or it has several lengths.
         is_packed = max(attended) > 1
         if "position_ids" in list_columns:
-            positions = list(compress(self._read_integers(list_columns["position_ids"], len(ids)), attended))
+            padded_positions = self._read_integers(list_columns["position_ids"], len(ids))
+            positions = list(compress(padded_positions, attended))
             is_packed |= positions != sorted(set(positions))
         if "seq_lengths" in list_columns:
             is_packed |= len(self._read_integers(list_columns["seq_lengths"])) > 1
@@ -499,4 +516,6 @@ def as_context(messages: Sequence[Message]) -> list[Message]:
 
 def _is_text_parts(cell: Any) -> bool:
     """Return whether a cell is the content of a message in parts. Other lists can have a key "type" too."""
-    return isinstance(cell, list) and any(isinstance(part, dict) and part.get("type") in TEXT_PARTS for part in cell)
+    if not isinstance(cell, list):
+        return False
+    return any(isinstance(part, dict) and part.get("type") in TEXT_PARTS for part in cell)

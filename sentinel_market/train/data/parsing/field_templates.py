@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
 from string import Formatter
 from typing import Any
 
@@ -45,7 +44,8 @@ class FieldTemplate:
                     raise error
                 # A shell passes \n on as two characters. Other backslashes stay, because LaTeX is common.
                 unescaped = r"\n".join(part.replace(r"\n", "\n") for part in literal.split(r"\\n"))
-                pieces.append((unescaped, re.sub(r"\[([^]]+)]", r".\1", name or ""), form))
+                dotted_name = re.sub(r"\[([^]]+)]", r".\1", name or "")  # `choices[0]` means `choices.0`.
+                pieces.append((unescaped, dotted_name, form))
         except ValueError:
             raise error from None
         if not any(name for _, name, _ in pieces):
@@ -88,8 +88,10 @@ class FieldTemplate:
                     continue
             # The lookup failed, so tell the user what is there instead.
             content = "no keys or items"
-            if value and isinstance(value, list | dict):
-                content = f"only {len(value)} items, from 0" if isinstance(value, list) else list_columns(value)
+            if value and isinstance(value, list):
+                content = f"only {len(value)} items, from 0"
+            elif value and isinstance(value, dict):
+                content = list_columns(value)
             parent = ".".join(path[:depth]) or "the row"
             raise DropRowError(f"{self.flag} finds no {{{name}}} ({parent} has: {content})")
         return value
@@ -102,15 +104,19 @@ def _format_value(value: Any, form: str | None) -> str:
     items = parse_stored(value)
     if form == "json" or not isinstance(items, list):
         return read_any_as_text(value)
-    labels = map(chr, count(ord("A"))) if form == "A" else count(int(form))
-    return read_lines([f"{next(labels)}. {item}" for item in items])
+    lines = []
+    for index, item in enumerate(items):
+        label = chr(ord("A") + index) if form == "A" else int(form) + index
+        lines.append(f"{label}. {item}")
+    return read_lines(lines)
 
 
 def _split_name(name: str, row: Row) -> list[str]:
     """Split a name into its column and the keys below it. The column's own name may have dots."""
     parents = (column for column in row if f"{name}.".startswith(f"{column}."))
     column = max(parents, key=len, default=name)
-    return [column, *name.removeprefix(column).split(".")[1:]]
+    _, *keys = name.removeprefix(column).split(".")
+    return [column, *keys]
 
 
 def _is_blank(value: Any) -> bool:

@@ -128,10 +128,10 @@ def _propose_map(row: Row) -> str:
             return _map(f"prompt={chats[0]},completion={answer or _PLACEHOLDER}")
         return _map(f"messages={chats[0]}")
     only_context = [column for column in CONTEXT_COLUMNS if column != "input"]  # "input" can also be a prompt.
-    if answer or _first_filled(usable, _PROMPT_COLUMNS) not in ("", *only_context):
-        return _prompt_completion_map(
-            usable, answer or _first_filled(usable, (*_CLASS_COLUMNS, "label")) or _PLACEHOLDER
-        )
+    prompt = _first_filled(usable, _PROMPT_COLUMNS)
+    if answer or (prompt and prompt not in only_context):
+        completion = answer or _first_filled(usable, (*_CLASS_COLUMNS, "label"))
+        return _prompt_completion_map(usable, completion or _PLACEHOLDER)
     if chats:
         return _map(f"messages={_PLACEHOLDER}")
     texts = [column for column, cell in usable.items() if isinstance(cell, str) and not cell.isdigit()]
@@ -161,7 +161,9 @@ def _prompt_completion_map(row: Row, answer: str) -> str:
         layout = ColumnMap().with_companions({prompt: "prompt", answer: "completion"}, row)
         context = find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}")
         if context:
-            return f"{_map(f'completion={answer}{ignored}')} {propose_prompt(row, layout, context, answer=row[answer])}"
+            map_option = _map(f"completion={answer}{ignored}")
+            prompt_option = propose_prompt(row, layout, context, answer=row[answer])
+            return f"{map_option} {prompt_option}"
     return _map(f"prompt={prompt},completion={answer}{ignored}")
 
 
@@ -172,7 +174,9 @@ def _map(text: str) -> str:
 def _first_filled(row: Row, names: Iterable[str]) -> str:
     """Try `names` in order, and return the first column that holds text, a number or messages, or else ""."""
     spelled = by_lower_name(row)
-    for name in filter(spelled.__contains__, names):
+    for name in names:
+        if name not in spelled:
+            continue
         cell = row[spelled[name]]
         if not is_empty(cell) and (isinstance(cell, str | int | float) or as_message_list(cell)):
             return spelled[name]

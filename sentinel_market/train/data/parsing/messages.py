@@ -142,7 +142,8 @@ class MessageReader:
         if role == "tool":
             content = raw.get("content") if content is None else content  # An empty list is a result too.
             text = self._read_text_parts(content) if _is_parts(content) else read_any_as_text(content)
-            call_id, name = (read_text(unread.pop(key, None)) for key in ("tool_call_id", "name"))
+            call_id = read_text(unread.pop("tool_call_id", None))
+            name = read_text(unread.pop("name", None))
             message = Message(role, text, tool_call_id=call_id, tool_name=name)
         elif role == "assistant":
             message = self._read_answer(unread, content, is_call=spelled_role in _CALL_ROLES)
@@ -171,7 +172,8 @@ class MessageReader:
         reasoning_key, raw_reasoning = _pop_first(unread, REASONING_KEYS)
         reasoning = self._read_text_parts(raw_reasoning)
         if is_call and raw_calls is None:
-            raw_calls, content = content, None
+            raw_calls = content
+            content = None
             inline = _INLINE_REASONING.fullmatch(raw_calls) if isinstance(raw_calls, str) else None
             if inline:
                 raw_calls = inline[2]
@@ -238,9 +240,10 @@ class MessageReader:
 
 def with_reasoning(answer: Message, reasoning: str, key: str) -> Message:
     """Return the answer with this reasoning, unless its text has the reasoning already."""
-    if not reasoning or reasoning.strip() in answer.split_inline_reasoning()[0]:
+    inline_reasoning, _ = answer.split_inline_reasoning()
+    if not reasoning or reasoning.strip() in inline_reasoning:
         return answer
-    if answer.split_inline_reasoning()[0].strip():
+    if inline_reasoning.strip():
         raise DropRowError(f"an answer has reasoning both in {key} and in <think>")
     return replace(answer, reasoning=reasoning, reasoning_key=key)
 
@@ -305,7 +308,8 @@ def link_tool_results(messages: list[Message]) -> list[Message]:
             unanswered = list(range(len(calls)))
             linked.append(replace(message, tool_calls=renamed))
         elif message.role == "tool" and unanswered:
-            number = next((number for number in unanswered if _is_result_of(message, calls[number])), None)
+            matching = (number for number in unanswered if _is_result_of(message, calls[number]))
+            number = next(matching, None)
             if number is None:
                 raise DropRowError("a tool result has an id or a name that matches no call")
             unanswered.remove(number)
@@ -335,7 +339,8 @@ def _with_portable_id(call: ToolCall, place: tuple[int, int]) -> ToolCall:
 def _text_of_part(kind: str, value: Any) -> str:
     if kind in TEXT_PARTS:
         # `read_text` turns white space into "", but between two parts it must be kept.
-        return read_text(value) or (value if isinstance(value, str) else "")
+        is_white_space = isinstance(value, str) and value.isspace()
+        return str(value) if is_white_space else read_text(value)
     if re.search("tool|function", kind, re.IGNORECASE):
         raise RefuseDataError(f"has a tool call or result as a part of type {kind[:40]}; {_CALL_FORMAT}")
     if _MEDIA_PART.search(kind):
@@ -384,8 +389,8 @@ def _is_parts(content: Any) -> bool:
     """Return whether a tool's result is a list of text or image parts, and not some other JSON value."""
     if not isinstance(content, list) or not content:
         return False
-    kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in content]
-    return all(kind in (*TEXT_PARTS, "image", "image_url") for kind in kinds)
+    kinds = (*TEXT_PARTS, "image", "image_url")
+    return all(isinstance(part, dict) and str(part.get("type")) in kinds for part in content)
 
 
 def _as_list(cell: Any) -> list[Any]:
@@ -395,7 +400,9 @@ def _as_list(cell: Any) -> list[Any]:
     cell = parse_stored(cell)
     if is_empty(cell) or cell == "null":
         return []
-    return [parse_stored(item) for item in cell] if isinstance(cell, list) else [cell]
+    if isinstance(cell, list):
+        return [parse_stored(item) for item in cell]
+    return [cell]
 
 
 def _find_function(raw: Any) -> dict[str, Any] | None:
@@ -415,11 +422,14 @@ def _read_call(raw: Any) -> ToolCall:
     if others and key is None:
         raise RefuseDataError(f"has a tool call with {min(map(str, others))[:40]} and no arguments; {_CALL_FORMAT}")
     # OpenAI stores the arguments as a string. Templates take an object, and would quote a string once more.
-    arguments = {} if key is None or is_empty(function[key]) else parse_stored(function[key])
+    arguments: Any = {}
+    if key is not None and not is_empty(function[key]):
+        arguments = parse_stored(function[key])
     if not isinstance(arguments, dict):
         raise DropRowError("the arguments of a tool call are not a JSON object")
     require_valid_characters(arguments)
-    return ToolCall(read_text(function["name"]), arguments, read_text(raw.get("id", raw.get("call_id"))))
+    call_id = raw.get("id", raw.get("call_id"))
+    return ToolCall(read_text(function["name"]), arguments, read_text(call_id))
 
 
 def _with_calls_of(answer: Message, call_message: Message) -> Message:

@@ -39,7 +39,9 @@ def with_own_cells(parsed: RewardRow, row: Row, layout: Layout, *, stored: Row) 
         cell = row[column_by_field["prompt"]]
         messages = as_message_list(cell)
         if messages is None:
-            prompt = str(prompt[-1]["content"] if isinstance(prompt, list) and prompt else cell)
+            if isinstance(prompt, list) and prompt:
+                cell = prompt[-1]["content"]  # Unlike the cell, the parsed message includes Alpaca's input.
+            prompt = str(cell)
         elif all(isinstance(message, dict) and {"role", "content"} <= message.keys() for message in messages):
             prompt = as_json({"prompt": messages}).get("prompt", prompt)
     # An answer that has no column of its own is passed as the column `completion`.

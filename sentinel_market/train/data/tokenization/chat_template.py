@@ -88,13 +88,15 @@ class ChatTemplate:
             prompt = self.render_prompt([question])
             self.prompt_suffix = prompt.rpartition(_PLACEHOLDER)[2].strip()
             answered = self._render(
-                ChatExample((question, replace(question, role="assistant"))), add_generation_prompt=False
+                ChatExample((question, Message("assistant", _PLACEHOLDER))), add_generation_prompt=False
             )
             self.is_raw = 2 * _PLACEHOLDER in answered
             ending = answered.rpartition(_PLACEHOLDER)[2]
-            written = sorted((token for token in self.special_tokens if token in ending), key=ending.index)
-            self.end_of_answer = next(iter(written), self.end_of_answer)
-        self.end_tokens = {self.end_of_answer, str(tokenizer.eos_token), *self.special_tokens & {*KNOWN_END_TOKENS}}
+            written = [token for token in self.special_tokens if token in ending]
+            if written:
+                self.end_of_answer = min(written, key=ending.index)
+        known_end_tokens = self.special_tokens.intersection(KNOWN_END_TOKENS)
+        self.end_tokens = {self.end_of_answer, str(tokenizer.eos_token), *known_end_tokens}
 
     def render_prompt(self, messages: Sequence[Message]) -> str:
         """Render messages with the generation prompt. Raises DropRowError or RefuseDataError if the template fails."""
@@ -170,7 +172,8 @@ class ChatTemplate:
             _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
         )
         header = prompt.rstrip()[-_HEADER_CHARACTERS:]
-        before, has_header, after_header = answered[: common_prefix_length(answered, with_dummy)].rpartition(header)
+        common_prefix = answered[: common_prefix_length(answered, with_dummy)]
+        before, has_header, after_header = common_prefix.rpartition(header)
         if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
             raise RefuseDataError(
                 "has an answer whose start cannot be found in the text of the model's chat template; pass another "
@@ -222,10 +225,14 @@ class ChatTemplate:
 def strip_end_tokens(text: str, end_tokens: set[str]) -> tuple[str, str]:
     """Split off all end tokens at the end of a text. Return the rest, and the first of them or ""."""
     first = ""
-    while token := next((token for token in sorted(end_tokens) if text.rstrip().endswith(token)), ""):
-        text = text.rstrip().removesuffix(token)
+    while True:
+        stripped = text.rstrip()
+        trailing = [token for token in end_tokens if stripped.endswith(token)]
+        token = min(trailing, default="")  # The choice must not depend on the order of the set.
+        if not token:
+            return text, first
+        text = stripped.removesuffix(token)
         first = token
-    return text, first
 
 
 def _followed_by(chat: ChatExample, message: Message) -> ChatExample:
@@ -245,7 +252,8 @@ def _template_message(message: Message) -> dict[str, Any]:
         "tool_call_id": message.tool_call_id,
         "name": message.tool_name,
     }
-    return {"role": message.role, "content": message.content} | {key: value for key, value in optional.items() if value}
+    filled = {key: value for key, value in optional.items() if value}
+    return {"role": message.role, "content": message.content, **filled}
 
 
 # ---- Checks that nothing is lost. Templates silently drop fields that they do not know.
@@ -254,7 +262,8 @@ def _template_message(message: Message) -> dict[str, Any]:
 def _require_answer_kept(answer: Message, completion: str) -> None:
     inline_reasoning, text = answer.split_inline_reasoning()
     # The answer's text may name the tool too, so the calls are searched only after that text.
-    if not _contains_all(completion.lstrip().removeprefix(text.strip()), _call_texts(answer)):
+    after_text = completion.lstrip().removeprefix(text.strip())
+    if not _contains_all(after_text, _call_texts(answer)):
         raise RefuseDataError(f"has tool calls, which the model's chat template drops; {_BETTER_MODEL}")
     if not _contains_all(completion, [answer.reasoning]):
         raise RefuseDataError(
@@ -274,8 +283,10 @@ def _require_prompt_kept(earlier: ChatExample, prompt: str) -> None:
     for message in earlier.messages:
         if not _contains_all(prompt, _call_texts(message)):
             raise RefuseDataError(f"has tool calls, which the model's chat template drops; {_BETTER_MODEL}")
-        if not _contains_all(prompt, [message.split_inline_reasoning()[1]]):
-            way_out = _FOLD_SYSTEM if message.role == "system" and message is earlier.messages[0] else _BETTER_MODEL
+        _, text = message.split_inline_reasoning()
+        if not _contains_all(prompt, [text]):
+            can_fold = message.role == "system" and message is earlier.messages[0]
+            way_out = _FOLD_SYSTEM if can_fold else _BETTER_MODEL
             raise RefuseDataError(
                 f"has {message.role} messages, which the model's chat template drops from the prompt; {way_out}"
             )
@@ -289,6 +300,10 @@ def _call_texts(message: Message) -> list[str]:
     return [value for value in leaves(calls, with_keys=True) if isinstance(value, str)]
 
 
+def _without_spaces(text: str) -> str:
+    return "".join(text.split())
+
+
 def _contains_all(rendered: str, texts: Sequence[str]) -> bool:
     """Return whether each text occurs in the rendered chat.
 
@@ -297,8 +312,9 @@ def _contains_all(rendered: str, texts: Sequence[str]) -> bool:
     for text in texts:
         if text.strip() in rendered:
             continue
-        spellings = (text, json.dumps(text, ensure_ascii=False)[1:-1], json.dumps(text)[1:-1], repr(text)[1:-1])
-        searched = "".join(rendered.split())
-        if not any("".join(spelling.split()) in searched for spelling in spellings):
+        quoted = (json.dumps(text, ensure_ascii=False), json.dumps(text), repr(text))
+        spellings = [text] + [spelling[1:-1] for spelling in quoted]  # The slice removes the quotation marks.
+        searched = _without_spaces(rendered)
+        if not any(_without_spaces(spelling) in searched for spelling in spellings):
             return False
     return True

@@ -13,7 +13,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import accumulate, chain, groupby, islice, pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -91,7 +90,8 @@ class Encoder:
         self._call: Callable[..., Any] = operator.call
         self.template = ChatTemplate(tokenizer)
         with catch_tokenizer_errors():
-            self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
+            first_ids = tokenizer.encode("a")[:1]
+        self.start_ids: list[int] = first_ids if first_ids == [tokenizer.bos_token_id] else []
         self.end_id: int = tokenizer.eos_token_id
         if not all(self.tokenize(token) for token in self.template.end_tokens):
             raise ConfigError(f"the tokenizer of {tokenizer.name_or_path} drops its end token; choose another model")
@@ -101,8 +101,9 @@ class Encoder:
         self._eos_token = str(tokenizer.eos_token)
         self._hidden_ids = find_hidden_ids(tokenizer.backend_tokenizer)
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
+        special_pattern = "|".join(map(re.escape, sorted(self.template.special_tokens)))
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
-        self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")
+        self._special_token = re.compile(special_pattern or "(?!)")
         # Some templates begin with a tag that is no special token, such as Zephyr's <|user|>.
         self._formatted_start = re.compile(rf"\s*({self._special_token.pattern}|<\|\w+\|>|\[INST\])")
         turn_starts = self._special_token.findall(self.template.prompt_suffix)
@@ -129,14 +130,14 @@ class Encoder:
 
     def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
         """Decode without special tokens, like `Vocabulary.decode`. `keep_special` keeps those of thoughts and calls."""
-        return self.decode(
-            [token for token in ids if token not in self._hidden_ids], skip_special_tokens=not keep_special
-        )
+        shown = [token for token in ids if token not in self._hidden_ids]
+        return self.decode(shown, skip_special_tokens=not keep_special)
 
     def read_response(self, prompt: Sequence[int], completion: Sequence[int]) -> Response:
         """Decode the completion of a prompt into its reasoning and its final answer."""
-        decode = partial(self.decode_answer, keep_special=True)
-        return split_reasoning(decode(completion), decode(prompt[-PROMPT_END_TOKENS:]))
+        text = self.decode_answer(completion, keep_special=True)
+        end_of_prompt = self.decode_answer(prompt[-PROMPT_END_TOKENS:], keep_special=True)
+        return split_reasoning(text, end_of_prompt)
 
     def encode(self, example: Example) -> EncodedExample:
         """Tokenize an example, and compute its loss mask. A text without a mask still needs `tokenize_pending`.
@@ -161,22 +162,27 @@ class Encoder:
         for has_quote, run in groupby(documents, key=lambda document: document.has_quote):
             batch = list(run)
             chunks = [_TEXT_CHUNK.findall(document.pending_text) for document in batch]
-            tokens = iter(self._call(self._tokenize_batch, list(chain(*chunks)), has_quote))
+            all_chunks = list(chain.from_iterable(chunks))
+            # The iterator yields the ids of one chunk at a time, and each document takes its own chunks from it.
+            tokens = iter(self._call(self._tokenize_batch, all_chunks, has_quote))
             for document, parts in zip(batch, chunks, strict=True):
                 yield self._with_tokens(document, islice(tokens, len(parts)))
 
     def split_documents(self, rows: Iterable[Row], notes: Counter[str]) -> Iterator[Row]:
         """Cut the chunks of a text file at its end tokens, and yield each document as a row."""
-        separator = re.compile(f"(?:{'|'.join(map(re.escape, self.template.end_tokens))})\n*")
+        end_pattern = "|".join(map(re.escape, self.template.end_tokens))
+        separator = re.compile(f"(?:{end_pattern})\n*")
         rest = ""
         is_chat = False
         for row in rows:
             if isinstance(row, BrokenLine):
                 yield row
                 continue
-            text, rest = rest + row["text"], ""
-            is_chat = self._is_formatted_chat(text) and (is_chat or bool(self._formatted_start.match(text)))
-            if is_chat:  # Its end tokens end turns.
+            text = rest + row["text"]
+            rest = ""
+            may_be_chat = is_chat or bool(self._formatted_start.match(text))  # A chat can go on in the next chunk.
+            is_chat = may_be_chat and self._is_formatted_chat(text)
+            if is_chat:  # In a chat, an end token ends only a turn, so the text stays whole.
                 yield {"segments": [{"text": text, "label": True}]}
             elif found := separator.search(text):
                 *documents, rest = separator.split(text)
@@ -195,8 +201,9 @@ class Encoder:
         *earlier, last = chat.messages
         if last.role == "assistant" and not last.tool_calls:
             # Some templates trim an answer or move its reasoning, so a placeholder is rendered in its place.
-            opened = replace(chat, messages=(*earlier, replace(last, content=_PREFILL, learned=True)))
-            start = self.template.render_answers(opened)[-1].text.rpartition(_PREFILL)[0]
+            placeholder = replace(last, content=_PREFILL, learned=True)
+            rendered = self.template.render_answers(replace(chat, messages=(*earlier, placeholder)))
+            start, _, _ = rendered[-1].text.rpartition(_PREFILL)
             if "<think>" in last.content:
                 start = _EMPTY_THOUGHT.sub("", start)  # The prefill opens its own think block.
             return self.tokenize(start + last.content)
@@ -213,7 +220,8 @@ class Encoder:
                 "has an already formatted prompt as well as further messages, tools or an input; remove the "
                 "template's tokens from the prompt, or skip the other columns with --map ignore="
             )
-        encoded = self._encode_text(TextExample(((prompt.content, False), (answer.content, True))))
+        segments = ((prompt.content, False), (answer.content, True))
+        encoded = self._encode_text(TextExample(segments))
         encoded.notes.add("the prompt is already formatted, so the chat template is not used")
         return encoded
 
@@ -279,15 +287,15 @@ class Encoder:
 
     def _encode_text(self, example: TextExample) -> EncodedExample:
         """Tokenize a text without the chat template. It gets one end token, and the tokenizer's start token if any."""
-        pieces = [piece for piece, _ in example.segments]
-        text = "".join(pieces)
+        text = "".join(piece for piece, _ in example.segments)
         notes = self._foreign_marker_notes([text])
         is_formatted = not example.may_quote or bool(self._formatted_start.match(text))
         is_chat = is_formatted and self._is_formatted_chat(text)
         if is_chat and text.rstrip().endswith(self.template.prompt_suffix):
             raise DropRowError("the text ends where an answer should begin; format it with add_generation_prompt=False")
         body, end_token = strip_end_tokens(text, self.template.end_tokens)
-        end_token = end_token or (self.template.end_of_answer if is_chat else self._eos_token)
+        if not end_token:
+            end_token = self.template.end_of_answer if is_chat else self._eos_token
         if not body:
             raise DropRowError(_NOTHING_TO_LEARN)
         if all(learned for _, learned in example.segments):
@@ -302,15 +310,21 @@ class Encoder:
             has_quote = bool(special) and not is_formatted
             document = Document(ids, np.ones(1, np.bool_), is_chat=is_chat, pending_text=body, has_quote=has_quote)
             return EncodedExample([document], notes)
-        # The end token belongs to the last segment.
-        ended = body + end_token
-        borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
-        spans = [range(start, stop) for start, stop in pairwise(borders)]
-        learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
-        ids, learned = self._call(self._tokenize_with_mask, ended, learned_spans)
-        start = np.array(self.start_ids, np.int32)
-        document = Document(np.concatenate([start, ids]), np.concatenate([np.zeros(len(start), np.bool_), learned]))
+        document = self._tokenize_segments(example, body + end_token)
         return self._trim_document(replace(document, is_chat=is_chat), notes)
+
+    def _tokenize_segments(self, example: TextExample, text: str) -> Document:
+        """Tokenize the text of masked and learned segments. Its end token belongs to the last segment."""
+        lengths = [len(piece) for piece, _ in example.segments]
+        borders = [0, *accumulate(lengths[:-1]), len(text)]
+        learned_spans = []
+        for index, (_, is_learned) in enumerate(example.segments):
+            if is_learned:
+                learned_spans.append(range(borders[index], borders[index + 1]))
+        ids, learned = self._call(self._tokenize_with_mask, text, learned_spans)
+        start_ids = np.array(self.start_ids, np.int32)
+        start_mask = np.zeros(len(start_ids), np.bool_)
+        return Document(np.concatenate([start_ids, ids]), np.concatenate([start_mask, learned]))
 
     def _tokenize_batch(self, texts: list[str], has_quote: bool) -> list[NDArray[np.int32]]:
         backend = self._tokenizer.backend_tokenizer
@@ -347,7 +361,8 @@ class Encoder:
         notes = {
             "the token ids are assumed to come from this model's tokenizer; check that the example below is readable"
         }
-        return self._trim_document(replace(document, is_chat=self._is_formatted_chat(self.decode(example.ids))), notes)
+        is_chat = self._is_formatted_chat(self.decode(example.ids))
+        return self._trim_document(replace(document, is_chat=is_chat), notes)
 
     def _trim_document(self, document: Document, notes: set[str]) -> EncodedExample:
         """Keep one BOS token, and drop the tokens after the last target."""
@@ -380,13 +395,16 @@ class Encoder:
     def _tokenize_per_span(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Like `_tokenize_with_mask`, but tokenize prompts and answers separately, as at inference."""
         ids, learned = self._tokenize_with_mask(text, spans)
-        borders = [0, *(border for span in spans for border in (span.start, span.stop))]
+        borders = [0]
+        for span in spans:
+            borders += [span.start, span.stop]
         pieces = [self.tokenize(text[start:stop]) for start, stop in pairwise(borders)]
         apart = [token for piece in pieces for token in piece]
         if self.decode(apart) != self.decode(ids.tolist()):  # SentencePiece puts a space before each piece.
             return ids, learned
-        is_answer = np.arange(len(pieces)) % 2 == 1
-        return np.array(apart, np.int32), is_answer.repeat(list(map(len, pieces)))
+        is_answer = np.arange(len(pieces)) % 2 == 1  # Prompts and answers alternate.
+        lengths = [len(piece) for piece in pieces]
+        return np.array(apart, np.int32), is_answer.repeat(lengths)
 
     def _describe_template(self) -> set[str]:
         """Return the notes that concern every chat."""
@@ -410,8 +428,9 @@ class Encoder:
         while start and start not in self.template.prompt_suffix and text.lstrip().startswith(start):
             text = text.lstrip().removeprefix(start)
         if message.role == "assistant":
-            # "</s>" stays if it closes the HTML element <s>.
-            foreign = {token for token in KNOWN_END_TOKENS if token != "</s>" or not re.search("<s[ >]", text)}
+            foreign = set(KNOWN_END_TOKENS)
+            if re.search("<s[ >]", text):
+                foreign.remove("</s>")  # Here it closes the HTML element <s>.
             text, _ = strip_end_tokens(text, self.template.end_tokens | foreign)
         if message.role == "tool" and "<tool_response>" in str(self._tokenizer.chat_template):
             text = _TOOL_RESPONSE.sub(r"\1", text)

@@ -49,8 +49,9 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
         present = [spelled[name] for name in names if name in spelled]
         free = [column for column in present if column not in layout and column not in column_map.companions]
         if free and meaning not in layout.values():
-            filled = (column for column in free if not is_empty(row[column]))
-            layout[next(filled, free[0])] = meaning
+            filled = [column for column in free if not is_empty(row[column])]
+            candidates = filled or free
+            layout[candidates[0]] = meaning
     sides = [column for column, meaning in layout.items() if meaning != "prompt"]
     # A column such as "chosen" that holds true or false rates a single answer, so the row is not a pair.
     are_verdicts = any(isinstance(row[column], bool) for column in sides)
@@ -84,7 +85,8 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
     """Return a reader of the row that sees only this side of the pair."""
     column = columns[side]
     prompt = columns.get("prompt")
-    side_row = {name: cell for name, cell in row.items() if name not in columns.values()} | {column: row[column]}
+    side_row = {name: cell for name, cell in row.items() if name not in columns.values()}
+    side_row[column] = row[column]
     has_own_prompt = _begins_with_prompt(row[column])
     main: Layout
     if prompt and (as_message_list(row[prompt]) or not has_own_prompt):
@@ -96,13 +98,15 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
         main = {column: "messages"}
     elif _begins_with_prompt(row[columns["chosen"]]):
         # The rejected answer stands in for the last message of the chosen chat.
-        side_row[columns["chosen"]] = (as_message_list(row[columns["chosen"]]) or [])[:-1]
+        chosen_chat = as_message_list(row[columns["chosen"]]) or []
+        side_row[columns["chosen"]] = chosen_chat[:-1]
         main = {columns["chosen"]: "prompt", column: "completion"}
     else:
         main = {column: "text"}
     layout = column_map.with_companions(main, side_row)
     # A reasoning column is ignored, because it could belong to either answer.
-    return RowReader(side_row, {name: field for name, field in layout.items() if field != "reasoning"}, column_map)
+    layout = {name: field for name, field in layout.items() if field != "reasoning"}
+    return RowReader(side_row, layout, column_map)
 
 
 def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) -> EncodedExample:
@@ -113,7 +117,8 @@ def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) 
     documents: list[Document] = []
     notes: set[str] = set()
     for chat in (chosen, rejected):
-        prompt, answers = chat.messages[:shared], chat.messages[shared:]
+        prompt = chat.messages[:shared]
+        answers = chat.messages[shared:]
         if not prompt or not answers or not answers[0].learned:
             raise DropRowError("the chosen and the rejected chat do not answer the same prompt")
         encoded = encoder.encode(replace(chat, messages=(*as_context(prompt), *answers)))
@@ -153,8 +158,12 @@ def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) 
         raise DropRowError(_SAME_ANSWERS)
     masked = [replace(document, learned=np.arange(len(document.ids)) >= shared) for document in documents]
     notes = {"the prompt is the common prefix of the two texts, and the chat template is not used"}
-    return EncodedExample(masked, notes.union(*(side.notes for side in sides)) - {UNMASKED_CHAT})
+    for side in sides:
+        notes |= side.notes
+    notes.discard(UNMASKED_CHAT)  # The prompt has just been masked.
+    return EncodedExample(masked, notes)
 
 
 def _begins_with_prompt(cell: Any) -> bool:
-    return list_roles(cell)[:1] in (["system"], ["user"])
+    roles = list_roles(cell)
+    return bool(roles) and roles[0] in ("system", "user")

@@ -32,7 +32,11 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     spelled = {name: column for name, column in by_lower_name(row).items() if column not in named}
 
     def find(names: tuple[str, ...]) -> str:
-        return next((spelled[name] for name in names if name in spelled and not is_empty(row[spelled[name]])), "")
+        """Return the first of these columns that is filled, or ""."""
+        for name in names:
+            if name in spelled and not is_empty(row[spelled[name]]):
+                return spelled[name]
+        return ""
 
     prompt = mapped.get("prompt") or mapped.get("messages") or find(PROMPT_COLUMNS)
     is_chat = "messages" in mapped or (prompt.lower() in CHAT_COLUMNS and as_message_list(row.get(prompt)))
@@ -49,7 +53,7 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
             unread |= {"context", "history"}
             if not holds_tools(row.get("tools")):  # A list of names, for example, is only for the function.
                 unread.add("tools")
-    if column_map.environment:  # It has its own tools, and they may be what reveals the context.
+    if column_map.environment:  # It has its own tools, with which the model may have to look the context up.
         unread |= {"context", "tools"}
     layout = column_map.with_companions(main, row)
     return {column: meaning for column, meaning in layout.items() if meaning not in unread or column in named}
@@ -68,7 +72,8 @@ def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment 
     references = reader.read_references()
     if not references and answer and answer.content and not answer.tool_calls:
         references = (answer.content,)
-    first, last = chat.messages[0], chat.messages[-1]
+    first = chat.messages[0]
+    last = chat.messages[-1]
     if environment:
         chat = replace(chat, tools=environment.schemas)
         tokens = encode_open_prompt(encoder, chat)

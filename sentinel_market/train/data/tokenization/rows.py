@@ -88,7 +88,9 @@ def encode_files(
                 size += max(len(text), _MIN_ROW_CHARACTERS)
             if not text or size >= min(_BATCH_CHARACTERS, total // _READ_AHEAD):
                 yield from _tokenize_batch(batch, encoder, report)
-                batch, size, total = [], 0, total + size
+                total += size
+                batch = []
+                size = 0
             if not text:
                 yield row
     yield from _tokenize_batch(batch, encoder, report)
@@ -98,7 +100,8 @@ def _tokenize_batch(rows: list[EncodedRow], encoder: Encoder, report: DataReport
     documents = encoder.tokenize_pending(row.group.documents[0] for row in rows)
     for row, document in zip(rows, documents, strict=True):
         if len(document):
-            yield replace(row, group=replace(row.group, documents=[document], fingerprints=(document.fingerprint,)))
+            group = replace(row.group, documents=[document], fingerprints=(document.fingerprint,))
+            yield replace(row, group=group)
         else:
             report.drop("the tokenizer removes all of its text", row.group.location)
 
@@ -145,11 +148,12 @@ def _read_files(
         if not any(file.is_sample for file in files):  # The source has been read to its end.
             lines.require_few_broken()
     if not num_rows and own_report.dropped:
-        reason = own_report.drops_by_count()[0][0]
+        reason, _ = own_report.drops_by_count()[0]
         raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
     if not num_rows:
         # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
-        raise max(left_out, key=lambda error: isinstance(error, ColumnsError))
+        columns_errors = [error for error in left_out if isinstance(error, ColumnsError)]
+        raise columns_errors[0] if columns_errors else left_out[0]
     if num_plain_texts and num_texts < num_rows:
         own_report.notes["plain text is trained on in full, alongside the examples in the other rows"] = num_plain_texts
     own_report.left_out += map(str, left_out)
@@ -167,7 +171,8 @@ def _encode_file(
     base_name = Path(file.name).name if Path(file.name).is_file() else file.name
     file_rows = encoder.split_documents(file.rows, report.notes) if file.is_plain_file else iter(file.rows)
     first_rows = list(islice(file_rows, 1 if file.is_plain_file else _INSPECTED_ROWS))
-    if column_map.is_optional and column_map.main.keys().isdisjoint(chain(*first_rows)):
+    first_columns = chain.from_iterable(first_rows)
+    if column_map.is_optional and column_map.main.keys().isdisjoint(first_columns):
         column_map = replace(column_map, main={})
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     if not column_map.has_code:  # A Python reward or an environment gets all columns, so none is unused.
@@ -200,7 +205,8 @@ def _encode_file(
         has_layout = True
         try:
             encoded = _encode_row(row, layout, column_map, location=location, encoder=encoder, report=report)
-            group = replace(encoded.group, row_digest=blake3(repr(full_row).encode()).digest())
+            row_digest = blake3(repr(full_row).encode()).digest()
+            group = replace(encoded.group, row_digest=row_digest)
         except DropRowError as error:
             report.drop(str(error), location)
             continue
@@ -247,12 +253,16 @@ def _encode_row(
         encoded = encoder.encode(example)
         group = DocumentGroup.from_example(encoded.documents, location, example)
     split = readers[0].read_split()
-    used_columns = {column for reader in readers for column in reader.used_columns}
+    used_columns = set()
+    notes = set(encoded.notes)
+    for reader in readers:
+        used_columns |= reader.used_columns
+        notes |= reader.notes
+        report.unused_keys |= reader.unused_keys
     report.used_columns |= row.keys() & {*layout, *used_columns}
     if not column_map.has_code:
         report.unused_columns |= row.keys() - used_columns
-    report.unused_keys.update(*(reader.unused_keys for reader in readers))
-    report.notes.update(encoded.notes.union(*(reader.notes for reader in readers)))
+    report.notes.update(notes)
     return EncodedRow(group, split, is_text=isinstance(example, TextExample))
 
 
@@ -268,7 +278,8 @@ def _with_reward_rows(
     stored = {column: cell for column, cell in source.columns.items() if column not in column_map.ignored}
     documents = []
     for document in group.documents:
-        reward_row = replace(with_own_cells(document.row, row, layout, stored=stored), location=source.location)
+        reward_row = with_own_cells(document.row, row, layout, stored=stored)
+        reward_row = replace(reward_row, location=source.location)
         if document.tools and isinstance(reward_row.prompt, str):
             # A function gets completions in the form of their prompts, and only messages can hold calls.
             reward_row = replace(reward_row, prompt=document.row.prompt)

@@ -28,7 +28,12 @@ def reads_variable(template: str, name: str) -> bool:
 
 def without_lines(template: str, names: Collection[str]) -> str:
     """Return a template without the header lines that set these variables."""
-    return _LINE.sub(lambda line: "" if line[1] in names else line[0], template)
+
+    def keep_others(line: re.Match[str]) -> str:
+        variable = line[1]
+        return "" if variable in names else line[0]
+
+    return _LINE.sub(keep_others, template)
 
 
 def with_header(template: str, chats: Sequence[Document]) -> str:
@@ -39,16 +44,19 @@ def with_header(template: str, chats: Sequence[Document]) -> str:
     statements = {}
     system = _majority([chat.system for chat in chats])
     if system:
+        message = _literal({"role": "system", "content": system})
         statements["messages"] = (
             "{% if not messages or messages[0].role not in ['system', 'developer'] %}"
-            f"{{% set messages = [{_literal({'role': 'system', 'content': system})}] + messages %}}{{% endif %}}"
+            f"{{% set messages = [{message}] + messages %}}{{% endif %}}"
         )
     inherited = _LINE.findall(template)
     given_names = {str(name) for chat in chats for name in chat.template_kwargs}
     for name in sorted(given_names.union(_SERVER_ARGUMENTS)):
         if not reads_variable(template, name):
             continue
-        values = [_literal(chat.template_kwargs[name]) if name in chat.template_kwargs else "" for chat in chats]
+        values = []
+        for chat in chats:
+            values.append(_literal(chat.template_kwargs[name]) if name in chat.template_kwargs else "")
         # If all chats agree on a server argument, override the server's value, even if training left it unset.
         is_fixed = name in _SERVER_ARGUMENTS and len(set(values)) <= 1
         value = _majority(values)
@@ -62,7 +70,8 @@ def with_header(template: str, chats: Sequence[Document]) -> str:
 
 def with_argument(template: str, name: str, value: Any) -> str:
     """Return a template that sets one of its arguments, as if all rows had this value."""
-    return _with_lines(template, {name: _set_variable(name, _literal(value), is_fixed=name in _SERVER_ARGUMENTS)})
+    statement = _set_variable(name, _literal(value), is_fixed=name in _SERVER_ARGUMENTS)
+    return _with_lines(template, {name: statement})
 
 
 def _set_variable(name: str, literal: str, *, is_fixed: bool) -> str:
@@ -78,7 +87,10 @@ def _with_lines(template: str, statements: Mapping[str, str]) -> str:
 
 def _majority(values: Sequence[str]) -> str:
     """Return the value that makes up more than half of the list, or "" if there is none."""
-    return next((value for value, count in Counter(values).items() if 2 * count > len(values)), "")
+    for value, count in Counter(values).items():
+        if count > len(values) / 2:
+            return value
+    return ""
 
 
 def _literal(value: Any) -> str:

@@ -47,7 +47,8 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
     if not option:
         return ""
     if option == "none":
-        return ("{{ bos_token }}" if Encoder(tokenizer).start_ids else "") + _RAW
+        start = "{{ bos_token }}" if Encoder(tokenizer).start_ids else ""
+        return start + _RAW
     if option == "fold-system":
         if not tokenizer.chat_template:
             raise ConfigError("the model has no chat template, so fold-system is not needed; remove --chat-template")
@@ -59,7 +60,7 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
         template = source["default"] if isinstance(source, dict) else source
         if not reads_variable(template, name):
             raise ConfigError(f"the model's chat template has no argument {name}; remove --chat-template {option}")
-        parsed = int(value) if value.isdecimal() else {"true": True, "false": False}.get(value.lower(), value)
+        parsed = _parse_value(value)
         if name == "enable_thinking" and not isinstance(parsed, bool):
             raise ConfigError(f"enable_thinking is {value}; it must be true or false")
         return with_argument(template, name, parsed)
@@ -74,6 +75,14 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
     return template
 
 
+def _parse_value(text: str) -> int | bool | str:
+    if text.isdecimal():
+        return int(text)
+    if text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    return text
+
+
 def require_template(source: TemplateSource, tokenizer: PreTrainedTokenizerBase, *, name: str) -> None:
     """Raise ConfigError unless a template writes the user's message."""
     template = source["default"] if isinstance(source, dict) else source
@@ -83,7 +92,8 @@ def require_template(source: TemplateSource, tokenizer: PreTrainedTokenizerBase,
         problem = "" if _PROBE in text else "it does not write the user's message"
     except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
         problem = short_reason(error)
-    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # A JSON config can pass the test above.
+    after_brace = template.lstrip().removeprefix("{").lstrip()
+    if after_brace.startswith('"'):  # A JSON config that holds a template can pass the test above.
         problem = "it is JSON"
     if problem:
         raise ConfigError(

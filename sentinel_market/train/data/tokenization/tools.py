@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
 from typing import Any, Final, get_args
 
 from sentinel_market.engine.config.tool_format import TOOL_NAME, FormatName, ToolFormat
@@ -35,7 +34,9 @@ def encode_open_prompt(encoder: Encoder, chat: ChatExample) -> list[int]:
     if last.role != "user":
         raise DropRowError("the prompt of an episode must end with a user message")
     marked = replace(chat, messages=(*earlier, Message("user", last.content + _PLACEHOLDER)))
-    return encoder.tokenize(encoder.template.render_chat_prompt(marked).rpartition(_PLACEHOLDER)[0])
+    rendered = encoder.template.render_chat_prompt(marked)
+    open_prompt, _, _ = rendered.rpartition(_PLACEHOLDER)
+    return encoder.tokenize(open_prompt)
 
 
 def detect_tool_format(
@@ -76,7 +77,8 @@ def _probe_conversation(encoder: Encoder, empty_chat: ChatExample) -> ToolFormat
     chat = render(_PLACEHOLDER)
     _, after_turn, after_user = chat.split(_PLACEHOLDER)
     # The model samples the stop token itself. Harmony writes <|end|> in its place in an earlier turn.
-    *_, before_user = re.split(rf"{re.escape(encoder.template.end_of_answer)}|<\|end\|>", after_turn, maxsplit=1)
+    end_of_turn = rf"{re.escape(encoder.template.end_of_answer)}|<\|end\|>"
+    before_user = re.split(end_of_turn, after_turn, maxsplit=1)[-1]
     trims_user = render(_PLACEHOLDER + " ") == chat
     return ToolFormat(name="none", before_user=before_user, after_user=after_user, trims_user=trims_user)
 
@@ -89,7 +91,8 @@ def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolF
         """Render a question, and for each reply a turn whose calls all get that reply."""
         messages = [Message("user", _PLACEHOLDER)]
         for reply in replies:
-            messages.append(Message("assistant", "", tool_calls=(ToolCall(TOOL_NAME, _ARGUMENTS),) * num_calls))
+            calls = (ToolCall(TOOL_NAME, _ARGUMENTS),) * num_calls
+            messages.append(Message("assistant", "", tool_calls=calls))
             messages += [Message("tool", reply, tool_name=TOOL_NAME)] * num_calls
         return encoder.template.render_chat_prompt(replace(empty_chat, messages=tuple(messages)))
 
@@ -98,7 +101,8 @@ def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolF
     _, after_user = prompt.split(_PLACEHOLDER)
     _, until_replies, *between_replies, after_replies = re.split(f'"?{_PLACEHOLDER}"?', answered)
     from_turn = _without_thoughts(until_replies).removeprefix(_without_thoughts(after_user))
-    stop_pattern = "|".join(map(re.escape, [encoder.template.end_of_answer, *encoder.template.call_end_tokens]))
+    stop_tokens = [encoder.template.end_of_answer, *encoder.template.call_end_tokens]
+    stop_pattern = "|".join(map(re.escape, stop_tokens))
     turn, stop, before_replies = re.split(f"({stop_pattern})", from_turn, maxsplit=1)
     tool_format = replace(
         _probe_conversation(encoder, empty_chat),
@@ -117,7 +121,8 @@ def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolF
         raise ValueError
     # Two turns show whether the template numbers its replies, or rewrites earlier text.
     pairs = render_replies([{"name": TOOL_NAME, "content": _AWKWARD_REPLY}] * num_calls, tool_format)
-    episode = prompt + 2 * (turn + stop + "".join(chain(*pairs)))
+    replies_text = "".join(header + text for header, text in pairs)
+    episode = prompt + 2 * (turn + stop + replies_text)
     if _without_thoughts(episode) != _without_thoughts(render(_AWKWARD_REPLY, _AWKWARD_REPLY)):
         raise ValueError
     return tool_format
