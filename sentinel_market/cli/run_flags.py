@@ -50,7 +50,7 @@ class RunFlags:
 
 
 add_run_flags = combine_options(
-    click.option("--out", type=PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
+    click.option("--out", type=PATH, help="Output directory: new, empty, or of a run to resume. Default: MODEL-tuned."),
     click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
     click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
     click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),

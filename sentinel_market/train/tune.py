@@ -10,32 +10,32 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.data.trained_rows import import_trained
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
 from sentinel_market.train.keywords import keyword_errors, require_model_name
-from sentinel_market.train.loop import LocalRun, plan_or_resume
+from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.curve import read_curves
 from sentinel_market.train.output.folder import (
-    delete_result,
     find_unused_folder,
-    holds_unfinished_result,
     require_empty_folder,
 )
-from sentinel_market.train.output.record import CHECKPOINT_PREFIX, RECORD_FILE, RunRecord, read_record
+from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.output.state import RunFolder
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
 from sentinel_market.train.planning.local import LocalPlan, local_devices
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
+from sentinel_market.train.planning.resume import list_default_folders, plan_or_resume
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.errors import (
     ConfigError,
@@ -47,6 +47,7 @@ from sentinel_market.utils.errors import (
     SentinelError,
 )
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.interrupts import interruptible
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.settings import Settings, load_settings
 from sentinel_market.utils.text import escape_controls
@@ -79,12 +80,13 @@ def tune_locally(
     dry_run: bool,
 ) -> TuneResult | TrainPlan:
     """Plan, train and evaluate a new run. See `sentinel_market.tune`."""
-    options, settings = TrainOptions.from_values(values), load_settings()
+    options = TrainOptions.from_values(values)
+    settings = load_settings()
     require_outputs(out, report_to)
-    plan = plan_run(model, data, options, settings, dry_run=dry_run)
+    plan = plan_run(model, data, options, settings, out=out, dry_run=dry_run)
     if dry_run:
         return plan
-    return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
+    return _run_plan(plan, settings, merge=merge, report_to=report_to)
 
 
 @keyword_errors()
@@ -102,23 +104,29 @@ def resume_locally(
     settings = load_settings()
     require_outputs(out, report_to)
     earlier = read_checkpoint(folder, settings, best=best)
-    plan = plan_continuation(earlier, changes, settings, dry_run=dry_run)
+    plan = plan_continuation(earlier, changes, out=out, dry_run=dry_run)
     if dry_run:
         return plan
-    return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
+    return _run_plan(plan, settings, merge=merge, report_to=report_to)
 
 
 def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
     """Check the output folder and the trackers before anything is downloaded. Raises ConfigError."""
     require_trackers(report_to)
-    if out is not None and not holds_unfinished_result(expand_path(out)):  # Only the plan knows whether it resumes.
-        require_empty_folder(expand_path(out), allow_checkpoints=True)
+    if out is not None:
+        RunFolder(expand_path(out)).require_usable()
 
 
 def plan_run(
-    model: str | Path, data: Data, options: TrainOptions, settings: Settings, *, dry_run: bool = False
+    model: str | Path,
+    data: Data,
+    options: TrainOptions,
+    settings: Settings,
+    *,
+    out: str | Path | None = None,
+    dry_run: bool = False,
 ) -> LocalPlan:
-    """Tokenize the data, and plan a run for this machine. If the same run was interrupted, the plan resumes it.
+    """Tokenize the data, and plan a run for this machine. If it was interrupted in `out`, the plan resumes it.
 
     With `dry_run`, a large dataset is only estimated from a sample, so the plan must not be trained.
 
@@ -127,7 +135,7 @@ def plan_run(
     """
     local_devices(options)  # A wrong device is reported before the first download.
     run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir), dry_run=dry_run)
-    return plan_or_resume(run, settings.runs_dir)
+    return plan_or_resume(run, out)
 
 
 def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> EarlierRun:
@@ -136,28 +144,55 @@ def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> Ea
 
 
 def plan_continuation(
-    earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings, *, dry_run: bool = False
+    earlier: EarlierRun,
+    changes: Mapping[str, Any],
+    *,
+    out: str | Path | None = None,
+    dry_run: bool = False,
 ) -> LocalPlan:
     """Plan a run that continues from a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    return plan_or_resume(prepare_continuation(earlier, changes, dry_run=dry_run), settings.runs_dir)
+    _import_trained_rows(earlier, str(changes.get("name") or earlier.spec.name), out)
+    return plan_or_resume(prepare_continuation(earlier, changes, dry_run=dry_run), out)
+
+
+def _import_trained_rows(earlier: EarlierRun, name: str, out: str | Path | None) -> None:
+    """Restore the rows of the earlier stages from an interrupted run. Without them, its data would differ."""
+    folders = list_default_folders(name) if out is None else [RunFolder(expand_path(out))]
+    for folder in folders:
+        with suppress(ConfigError, PermissionError):  # The planner reports a damaged folder, if the run needs it.
+            if folder.read_state():
+                import_trained([*earlier.source.earlier_data, earlier.spec.data.digest], folder.trained_rows)
 
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
-    """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
+    """Return the folder for the result of a job on a network. Raises ConfigError unless it is new or empty."""
     folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
-    if not (plan.is_resumed and holds_unfinished_result(folder)):
-        require_empty_folder(folder, allow_checkpoints=plan.is_resumed)
-    # Whole specs cannot be compared, because a resumed run adapts its spec to the machine.
-    identify = attrgetter(
-        "seed", "start", "data.digest", "model.architecture", "training.steps", "training.learning_rate"
-    )
-    for saved in (*folder.glob(RECORD_FILE), *folder.glob(f"{CHECKPOINT_PREFIX}*/{RECORD_FILE}")):
-        if identify(read_record(saved.parent).spec) != identify(plan.spec):
-            raise ConfigError(f"{saved.parent} is from another run; name a new or empty folder")
+    require_empty_folder(folder)
     return folder
+
+
+def train_and_evaluate(
+    plan: LocalPlan, settings: Settings, *, terminal: Terminal, merge: bool, report_to: Collection[str]
+) -> TuneResult:
+    """Call `train` and `evaluate` in the plan's folder. The same command resumes the run until both are done."""
+    folder = RunFolder(plan.folder)
+    try:
+        train(plan, plan.folder, settings, terminal=terminal, merge=merge, report_to=report_to, keep_state=True)
+        with folder.lock():
+            result = evaluate(plan, plan.folder, terminal)
+            folder.delete_state()
+    except KeyboardInterrupt:
+        if folder.has_state:
+            terminal.print(f"To resume, run the same command again. Its progress is in {plan.folder}.")
+        raise
+    except RewardError:
+        if folder.has_state:
+            terminal.print("Once the function is corrected, the same command resumes.")
+        raise
+    return result
 
 
 def train(
@@ -168,6 +203,7 @@ def train(
     terminal: Terminal,
     merge: bool = False,
     report_to: Collection[str] = (),
+    keep_state: bool = False,
 ) -> RunRecord:
     """Train on this machine, and write the result.
 
@@ -176,9 +212,10 @@ def train(
     Args:
         merge: Write the full model instead of only the adapter.
         report_to: The trackers that get the curves.
+        keep_state: Let the run resume even after its last step, because the caller has more to add to the result.
 
     Raises:
-        ConfigError: The model does not fit the free memory, the same run is in progress, or the folder is unwritable.
+        ConfigError: The model does not fit the free memory, or the folder is in use or cannot be written.
         DivergedError: Training gave NaN or Inf.
         RewardError: A reward function has failed.
         ProcessFailedError: The process of one of several devices has failed.
@@ -187,11 +224,8 @@ def train(
     printer = ProgressPrinter(terminal)
     with (
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
-        closing(LocalRun(plan, settings.runs_dir, printer.show)) as run,
+        closing(LocalRun(plan, folder, printer.show)) as run,
     ):
-        if holds_unfinished_result(folder) and read_record(folder).steps <= run.steps:
-            delete_result(folder)  # The run's saved state has these steps.
-        require_empty_folder(folder, allow_checkpoints=True)
         RunStore(settings.data_dir).save(run.spec, plan.source, plan.data, reward_data=plan.reward_data)
         if run.spec.training.eval_sequences and not run.steps:
             terminal.print("Evaluating the model on the validation data ...")
@@ -199,7 +233,7 @@ def train(
             with printer:
                 curves.report(read_curves(run.spec, run.metrics, run.validation))  # A resumed run has earlier steps.
                 for progress in run.train():
-                    run.write_checkpoint_if_due(folder)
+                    run.write_checkpoint_if_due()
                     printer.show(progress)
                     if report_to:
                         newest = dict(islice(reversed(run.metrics.items()), 1))
@@ -208,17 +242,20 @@ def train(
         except (KeyboardInterrupt, DivergedError, RewardError, ProcessFailedError) as cause:
             terminal.print("\nTraining stops here.")
             try:
-                terminal.show_result(folder, run.write_result(folder, merge=merge))
+                terminal.show_result(folder, run.write_result(merge=merge))
+                if isinstance(cause, DivergedError):  # A resumed run would diverge in the same step.
+                    run.delete_state()
             except SentinelError as error:
                 terminal.print_paragraph(f"No model was written: {error}.")
-            if isinstance(cause, RewardError) and run.steps:
-                terminal.print("Once the function is corrected, the same command resumes.")
             raise
         try:
-            return run.write_result(folder, merge=merge)
+            record = run.write_result(merge=merge)
         except ConfigError:
-            terminal.print("The same command resumes from the last saved checkpoint, also with another --out.")
+            terminal.print(f"The same command resumes from the last checkpoint that is saved in {folder}.")
             raise
+        if not keep_state:
+            run.delete_state()
+        return record
 
 
 def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal, *, start_blobs: Iterable[Blob] = ()) -> TuneResult:
@@ -247,10 +284,8 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal, *, start_blobs: 
     return TuneResult(folder=folder, record=record, answers=tuple(answers))
 
 
-def _run_plan(
-    plan: LocalPlan, settings: Settings, *, out: str | Path | None, merge: bool, report_to: Collection[str]
-) -> TuneResult:
-    terminal, folder = Terminal(), choose_folder(plan, out)
-    terminal.show_plan(plan, folder)
-    train(plan, folder, settings, terminal=terminal, merge=merge, report_to=report_to)
-    return evaluate(plan, folder, terminal)
+def _run_plan(plan: LocalPlan, settings: Settings, *, merge: bool, report_to: Collection[str]) -> TuneResult:
+    terminal = Terminal()
+    terminal.show_plan(plan, plan.folder)
+    with interruptible(resend=True):
+        return train_and_evaluate(plan, settings, terminal=terminal, merge=merge, report_to=report_to)

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 _DELAY_SECONDS: Final = 0.05
@@ -37,19 +37,52 @@ def repeat_lost_interrupts() -> None:
 
 
 @contextmanager
-def interruptible() -> Iterator[None]:
-    """Until the block ends, SIGTERM and a closed terminal act as Ctrl-C. Only the main thread may use this."""
-    on_terminate = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    on_hangup = signal.getsignal(signal.SIGHUP)
-    if on_hangup != signal.SIG_IGN:  # Under nohup the run goes on.
-        signal.signal(signal.SIGHUP, _interrupt_once)
+def interruptible(*, resend: bool = False) -> Iterator[None]:
+    """Until the block ends, SIGTERM and a closed terminal act as Ctrl-C.
+
+    Python runs signal handlers only in the main thread, so this does nothing in any other.
+
+    Args:
+        resend: After the block has cleaned up, pass the signal on to its earlier handler. By default that ends the
+            process. A library needs this, because the signal was meant for the program that has called it.
+    """
+    earlier_handlers = {}
+    if threading.current_thread() is threading.main_thread():
+        for stop_signal in (signal.SIGTERM, signal.SIGHUP):
+            handler = signal.getsignal(stop_signal)
+            # An ignored signal stays ignored, as under nohup. None is a handler in C, which could not be restored.
+            if handler not in (signal.SIG_IGN, None):
+                earlier_handlers[int(stop_signal)] = handler
+    received: list[int] = []
+
+    def interrupt(number: int, _: object) -> None:
+        received.append(number)
+        if number == signal.SIGHUP:  # It comes twice, from the shell and from the system.
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        if not _is_handling_interrupt():  # Schedulers repeat SIGTERM, which must not abort the cleanup.
+            raise KeyboardInterrupt
+
+    def restore_handlers() -> None:
+        while earlier_handlers:
+            signal.signal(*earlier_handlers.popitem())
+
+    # A forked child, such as a worker of a user's pool, has nothing to save. With a handler in Python, `terminate`
+    # could not end it while it is stuck in C code. The hook cannot be removed, but does nothing after the block.
+    os.register_at_fork(after_in_child=restore_handlers)
     try:
+        for number in earlier_handlers:
+            signal.signal(number, interrupt)
         yield
     finally:
-        signal.signal(signal.SIGTERM, on_terminate)
-        signal.signal(signal.SIGHUP, on_hangup)
+        restore_handlers()
+        if resend and received:
+            with suppress(OSError):  # The terminal may be gone.
+                sys.stdout.flush()
+            signal.raise_signal(received[0])
 
 
-def _interrupt_once(*_: object) -> None:
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The signal comes twice, from the shell and from the system.
-    raise KeyboardInterrupt
+def _is_handling_interrupt() -> bool:
+    error = sys.exception()
+    while error is not None and not isinstance(error, KeyboardInterrupt):
+        error = error.__context__
+    return error is not None

@@ -103,11 +103,11 @@ def test_a_local_run_imports_no_market_starts_no_program_survives_kill_9_and_equ
     assert "started" not in killed.stderr, killed.stderr
     imported = {".".join(name.split(".")[:2]) for name in killed.stderr.partition("imported")[2].split()}
     ours = {name for name in imported if name.startswith("sentinel_market.")}
-    assert ours == {"sentinel_market.cli", "sentinel_market.train", "sentinel_market.utils"}
+    assert ours == {f"sentinel_market.{name}" for name in ("cli", "engine", "estimates", "train", "utils")}
     assert not imported & {"web3", "eth_account", "eth_keys", "fastapi", "sqlalchemy", "worker", "verifier"}
-    assert "after step 8" in plan_run("base", "rows.jsonl", options, load_settings()).warnings[-1]
-    sentinel(*tune, "--out", "resumed")
-    assert not caplog.records  # The killed command had the same compute class.
+    assert "after step 8" in plan_run("base", "rows.jsonl", options, load_settings(), out="resumed").warnings[-1]
+    assert "another compute class" not in sentinel(*tune, "--out", "resumed")
+    assert not caplog.records
     assert read_record(Path("resumed")).files == read_record(Path("whole")).files
 
 

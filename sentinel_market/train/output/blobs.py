@@ -1,4 +1,4 @@
-"""Reads and writes `blobs/` in a result directory: the checkpoint with its optimizer state.
+"""Reads and writes `blobs/` in a result folder: the checkpoint with its optimizer state.
 
 They are needed to resume training or to verify the result, but not by `transformers`.
 """
@@ -31,9 +31,17 @@ def read_checkpoint_blobs(folder: Path, spec: TrainSpec, manifest: str) -> list[
     require_valid_architecture(spec.model)
     manifest_blob = read_blob(folder, manifest, max_bytes=_MAX_MANIFEST_BYTES)
     digests = CheckpointManifest.for_stages(manifest_blob, spec.parallelism.stages).stages
-    limits = (checkpoint_file_bytes(flat_size(spec.model, stage, len(digests))) for stage in range(len(digests)))
-    blobs = [read_blob(folder, digest, max_bytes=limit) for digest, limit in zip(digests, limits, strict=True)]
+    blobs = []
+    for stage, digest in enumerate(digests):
+        num_weights = flat_size(spec.model, stage, len(digests))
+        blobs.append(read_blob(folder, digest, max_bytes=checkpoint_file_bytes(num_weights)))
     return [*blobs, manifest_blob]
+
+
+def list_checkpoint_blobs(folder: Path, manifest: str) -> list[str]:
+    """Return the digests of a checkpoint's blobs, with that of its manifest. Raises ConfigError, MalformedError."""
+    manifest_blob = read_blob(folder, manifest, max_bytes=_MAX_MANIFEST_BYTES)
+    return [*CheckpointManifest.from_bytes(bytes(manifest_blob)).stages, manifest]
 
 
 def read_trained(folder: Path, record: RunRecord) -> dict[str, Tensor]:

@@ -1,7 +1,8 @@
-"""Writes the files of a result directory, which `transformers` and `peft` load without this package.
+"""Writes the files of a result folder, which `transformers` and `peft` load without this package.
 
 All files go into a `staging_folder`, so none appears before all are complete. `run.json` comes last. A checkpoint's
-subfolder is new, unlike the user's own folder, so `atomic_folder` can rename it as a whole.
+subfolder is new, unlike the user's own folder, so `atomic_folder` can rename it as a whole. A local run
+stages its files through `output.state` instead, so that it can resume after a crash.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
@@ -35,7 +36,6 @@ from sentinel_market.train.output.blobs import read_trained
 from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.curve import curve_csv, read_curves
 from sentinel_market.train.output.record import (
-    CHECKPOINT_PREFIX,
     RECORD_FILE,
     SAMPLES_FILE,
     RunRecord,
@@ -45,8 +45,9 @@ from sentinel_market.train.output.record import (
     list_result_files,
     read_record,
 )
+from sentinel_market.train.output.run_warnings import list_result_warnings
 from sentinel_market.train.output.weights import write_adapter, write_full_model, write_json
-from sentinel_market.utils.errors import ConfigError, UserError
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.version import __version__
 
 if TYPE_CHECKING:
@@ -56,46 +57,28 @@ CARD_FILE: Final = "README.md"
 MERGED_ADAPTER: Final = "adapter"
 """A merged model keeps its adapter in this subfolder."""
 _SENTENCEPIECE_FILE: Final = "tokenizer.model"
-# The prefix of a staging folder's name.
-_UNFINISHED: Final = "unfinished-"
+STAGING_PREFIX: Final = "unfinished-"
 
 
-def require_empty_folder(folder: Path, *, allow_checkpoints: bool = False) -> None:
-    """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only.
+def require_empty_folder(folder: Path) -> None:
+    """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only."""
+    require_writable(folder)
+    leftover = next(folder.glob(f"{STAGING_PREFIX}*"), None)
+    if leftover:
+        raise ConfigError(f"{leftover} is from a command that was stopped or still runs; delete it, and try again")
+    if any(folder.glob("*")):
+        raise ConfigError(f"{folder} already exists; name a new or empty folder")
 
-    Args:
-        allow_checkpoints: Whether it may have the subfolders of `save_steps`, and the files that a user has put beside
-            them during the run.
-    """
+
+def require_writable(folder: Path) -> None:
+    """Raise ConfigError unless this folder can be created or written to."""
     try:
-        leftover = next(folder.glob(f"{_UNFINISHED}*"), None)
-        if leftover:
-            raise ConfigError(f"{leftover} is from a command that was stopped or still runs; delete it, and try again")
-        is_in_progress = any(folder.glob(f"{CHECKPOINT_PREFIX}*")) and not (folder / RECORD_FILE).exists()
-        is_used = folder.exists() and (not folder.is_dir() or any(folder.iterdir()))
-        if is_used and not (allow_checkpoints and is_in_progress):
+        if folder.is_file():
             raise ConfigError(f"{folder} already exists; name a new or empty folder")
         nearest_existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
-        tempfile.TemporaryFile(dir=nearest_existing).close()  # This tests for write permission.
+        tempfile.TemporaryFile(dir=nearest_existing).close()
     except OSError as error:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
-
-
-def holds_unfinished_result(folder: Path) -> bool:
-    """Return whether a folder has the result of a run that stopped early, and no files of the user."""
-    with suppress(UserError, OSError):
-        record = read_record(folder)
-        return record.steps < record.spec.training.steps and list_result_files(folder).keys() == record.files.keys()
-    return False
-
-
-def delete_result(folder: Path) -> None:
-    """Delete all files of a result, except for the checkpoints of `save_steps`."""
-    for path in folder.iterdir():
-        if not path.is_dir():
-            path.unlink()
-        elif not path.name.startswith(CHECKPOINT_PREFIX):
-            shutil.rmtree(path)
 
 
 def find_unused_folder(preferred: Path) -> Path:
@@ -109,13 +92,13 @@ def find_unused_folder(preferred: Path) -> Path:
 
 
 @contextmanager
-def staging_folder(folder: Path, *, allow_checkpoints: bool = False) -> Iterator[Path]:
+def staging_folder(folder: Path) -> Iterator[Path]:
     """Give a temporary folder to write into. Its files move to `folder` when all are written, the record last.
 
     Raises:
         ConfigError: The folder is in use, or cannot be written.
     """
-    require_empty_folder(folder, allow_checkpoints=allow_checkpoints)
+    require_empty_folder(folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _staging(folder) as staging:
@@ -127,7 +110,7 @@ def staging_folder(folder: Path, *, allow_checkpoints: bool = False) -> Iterator
 @contextmanager
 def _staging(folder: Path) -> Iterator[Path]:
     """Like `staging_folder`, but the folder must exist, and its files of the same names are replaced."""
-    with tempfile.TemporaryDirectory(dir=folder, prefix=_UNFINISHED) as name:
+    with tempfile.TemporaryDirectory(dir=folder, prefix=STAGING_PREFIX) as name:
         yield Path(name)
         for path in sorted(Path(name).iterdir(), key=lambda path: path.name == RECORD_FILE):
             path.replace(folder / path.name)
@@ -152,6 +135,7 @@ def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetr
         metrics: The metrics of each step, by the number of this run's steps before it.
         base_folder: The folder of the base model's tokenizer, from `prepare_base`.
     """
+    record = record.model_copy(update={"warnings": list_result_warnings(record, metrics)})
     name = record.spec.training.main_metric
     curves = read_curves(record.spec, metrics, record.validation)
     (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
@@ -172,7 +156,9 @@ def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) 
         write_full_model(folder, model, trained)
     (folder / CARD_FILE).write_text(model_card(record), encoding="utf-8")
     files = {name: digest_file(path) for name, path in list_result_files(folder).items()}
-    code = {"sentinel-market": __version__, **{name: version(name) for name in ("torch", "transformers", "peft")}}
+    code = {"sentinel-market": __version__}
+    for library in ("torch", "transformers", "peft"):
+        code[library] = version(library)
     (folder / RECORD_FILE).write_bytes(record.model_copy(update={"files": files, "code": code}).to_bytes())
 
 
@@ -264,4 +250,6 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
         raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:
         raise ConfigError(f"{named.name} has different weights from the run's model; {way_out}")
-    return (model if model.is_on_hub else replace(local, seq_len=model.seq_len)), folder
+    if model.is_on_hub:
+        return model, folder
+    return replace(local, seq_len=model.seq_len), folder

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from shutil import copytree
+from shutil import copytree, ignore_patterns
 from typing import Final
 
 from pydantic_core import to_json
@@ -16,6 +16,7 @@ from sentinel_market.utils.files import write_atomically
 
 log = logging.getLogger(__name__)
 
+ROLLOUTS_FOLDER: Final = "rollouts"
 _MAX_EPISODES: Final = 64
 
 
@@ -23,7 +24,8 @@ def save_rollouts(
     path: Path, prompts: Prompts, completions: Completions, *, sampling: SamplingSection, step: int
 ) -> None:
     """Write the first episodes of a step as JSON Lines. A full disk only gives a warning."""
-    prompt_ids, rewards = prompts.rows(), completions.rewards(sampling)
+    prompt_ids = prompts.rows()
+    rewards = completions.rewards(sampling)
     lines = b""
     for row, episode in enumerate(completions.episodes()[:_MAX_EPISODES]):
         rollout = {
@@ -43,4 +45,5 @@ def save_rollouts(
 def copy_rollouts(folder: Path | None, result: Path) -> None:
     """Copy a run's folder of rollouts into its result, if it has one."""
     if folder and folder.exists():
-        copytree(folder, result / "rollouts")
+        # A process that is killed while it saves leaves a hidden, partial file.
+        copytree(folder, result / ROLLOUTS_FOLDER, ignore=ignore_patterns(".*"))

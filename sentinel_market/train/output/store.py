@@ -31,7 +31,11 @@ class RunStore:
 
     def read(self, digest: str) -> bytes | None:
         """Return a file, or None if it is absent or damaged."""
-        return read_verified_file(self.folder, digest)
+        path = self.folder / digest
+        if not path.is_file():
+            return None
+        data = path.read_bytes()
+        return data if digest_blob(data) == digest else None
 
     def read_source(self, spec: TrainSpec) -> RunSources | None:
         """Return the sources of a run, or None if it was not started on this machine."""
@@ -42,10 +46,3 @@ class RunStore:
 
     def _source_file(self, spec: TrainSpec) -> Path:
         return self.folder / f"{spec.digest()}.source.json"
-
-
-def read_verified_file(folder: Path, digest: str) -> bytes | None:
-    """Return the file that is named after its digest, or None if it is absent or damaged."""
-    path = folder / digest
-    data = path.read_bytes() if path.is_file() else None
-    return data if data is not None and digest_blob(data) == digest else None

@@ -91,8 +91,10 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
         )
         yield from _compare_settings(folder / "config.json", weights.full_model_config(model))
         if (folder / weights.INDEX_FILE).exists():
-            files = [path.name for path in folder.glob(weights.FULL_MODEL_FILES)]
-            weight_map = {name: file for file in files for name in weights.read_tensors(folder, file)}
+            weight_map = {}
+            for path in folder.glob(weights.FULL_MODEL_FILES):
+                for name in weights.read_tensors(folder, path.name):
+                    weight_map[name] = path.name
             yield from _compare_settings(folder / weights.INDEX_FILE, {"metadata": {}, "weight_map": weight_map})
     for name, path in list_result_files(folder).items():
         is_in_best = record.has_best and name.startswith(f"{BEST_FOLDER}/")

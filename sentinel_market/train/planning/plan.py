@@ -80,13 +80,18 @@ class TrainRequest:
     sampling: SamplingSection | None = None
     lengths: tuple[Tensor, Tensor] | None = field(default=None, repr=False, compare=False)
 
+    @property
+    def name(self) -> str:
+        """The name of the run, by default `MODEL-tuned`."""
+        model_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(self.model.name).name).strip(".-") or "model"
+        return given_or(self.options.name, model_name[: _MAX_NAME_LENGTH - len(_NAME_SUFFIX)] + _NAME_SUFFIX)
+
     def to_spec(
         self, training: TrainingSection, parallelism: ParallelismSection, compute_class: ComputeClass
     ) -> TrainSpec:
         """Return the spec with the planner's choices. Raises SpecError if they contradict each other."""
-        model_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(self.model.name).name).strip(".-") or "model"
         spec = TrainSpec(
-            name=given_or(self.options.name, model_name[: _MAX_NAME_LENGTH - len(_NAME_SUFFIX)] + _NAME_SUFFIX),
+            name=self.name,
             seed=self.options.seed,
             model=self.model,
             data=self.data,
@@ -134,12 +139,10 @@ class TrainPlan(PreparedRun):
     Attributes:
         spec: For a model in a local folder, its digest is a placeholder until `prepare.with_base_digest` reads it.
         answer_bytes: The device memory for answering validation prompts afterwards, or 0 if none is answered.
-        is_resumed: Whether an interrupted run goes on. Its result folder may then have checkpoints already.
     """
 
     spec: TrainSpec
     answer_bytes: int = 0
-    is_resumed: bool = False
 
     def read_corpus(self) -> Corpus:
         """Return the tokenized data with its private part."""

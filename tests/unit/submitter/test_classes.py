@@ -18,7 +18,6 @@ from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.tune import plan_continuation
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.settings import load_settings
 from testbed.models import cpu_class
 from tests.unit.submitter.support import (
     CLASSES,
@@ -179,7 +178,7 @@ def test_a_local_run_has_the_class_of_this_process() -> None:
 def test_a_run_goes_on_in_the_class_of_today() -> None:
     earlier = interrupt(plan(steps=40))
     earlier = replace(earlier, spec=replace(earlier.spec, compute_class=OTHER_CPU))
-    assert plan_continuation(earlier, {}, load_settings()).spec.compute_class == cpu_class()
+    assert plan_continuation(earlier, {}).spec.compute_class == cpu_class()
 
 
 @pytest.mark.parametrize("speed", [0, 1])

@@ -74,7 +74,9 @@ def _train_on_host(base: Path, folder: Path) -> RunRecord:
         return train(plan(base, folder), folder / "model")
 
 
-def plan(base: Path, folder: Path, rows: Any = None, *, gpu_gb: int = 24, out: Path | None = None, **changes: Any) -> LocalPlan:
+def plan(
+    base: Path, folder: Path, rows: Any = None, *, gpu_gb: int = 24, out: Path | None = None, **changes: Any
+) -> LocalPlan:
     """Plan a run for an RTX 4090. It sets the home of this process, which is a child that sees the device."""
     os.environ["SENTINEL_HOME"] = str(folder / "home")
     hardware = MACHINES["24gb"].model_copy(update={"gpu_bytes": gpu_gb * 10**9})

@@ -123,9 +123,7 @@ def test_a_caller_chooses_among_the_formats_of_mixed_rows() -> None:
 def test_a_later_run_keeps_the_format_unless_its_rows_have_their_own() -> None:
     write_base()
     first = train(plan(make_rows(OFF), **GRPO), "first")
-    continued = tune.plan_continuation(
-        tune.read_checkpoint(first, load_settings(), best=False), {"steps": 1}, load_settings()
-    )
+    continued = tune.plan_continuation(tune.read_checkpoint(first, load_settings(), best=False), {"steps": 1})
     assert plain_prompt(train(continued)) == base_prompt(**OFF)
 
     bare = {"prompt": QUESTION["content"], "completion": "red"}
