@@ -57,6 +57,8 @@ _PORT_SECONDS: Final = 5.0
 """After kill -9, the earlier run's coordinator may keep its port for this long."""
 _STORAGE_VARIABLES: Final = ("AWS_", "PG")
 """The prefixes of the variables that hold the coordinator's secrets. No other program gets them."""
+_INHERITED_SETTINGS: Final = ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG", "SENTINEL_MAX_GAS_PRICE")
+"""The only `SENTINEL_*` variables that all programs inherit from the operator."""
 _SECRET_OPTIONS: Final = ("rpc", "database")
 """These URLs may contain passwords, so they never appear in a command line."""
 
@@ -333,7 +335,7 @@ def _base_environment(folder: NetworkFolder) -> dict[str, str]:
     inherited = {}
     for name, value in os.environ.items():
         may_be_secret = name.startswith(("SENTINEL_", *_STORAGE_VARIABLES))
-        if not may_be_secret or name in ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG"):
+        if not may_be_secret or name in _INHERITED_SETTINGS:
             inherited[name] = value
     return inherited | {"SENTINEL_HOME": str(folder.path)}
 

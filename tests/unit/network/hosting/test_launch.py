@@ -1,0 +1,26 @@
+"""The environment that `sentinel network up` gives to its programs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from sentinel_market.network.hosting.folder import NetworkFolder
+from sentinel_market.network.hosting.launch import _base_environment
+from sentinel_market.utils.settings import load_settings
+
+
+def test_programs_inherit_the_gas_price_limit_but_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_MAX_GAS_PRICE", "250")
+    secret_names = {"SENTINEL_PASSWORD", "SENTINEL_RPC", "SENTINEL_DATABASE", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD"}
+    for name in secret_names:
+        monkeypatch.setenv(name, "secret")
+
+    environment = _base_environment(NetworkFolder(tmp_path))
+
+    assert secret_names.isdisjoint(environment)
+    with mock.patch.dict(os.environ, environment, clear=True):
+        assert load_settings().max_gas_price == 250
