@@ -51,9 +51,9 @@ def uses_graphs(model: ModelSection, compute_class: ComputeClass) -> bool:
 
 
 def expected_workload(workload: W) -> W:
-    """Return the workload for prices and durations, in which audits pass.
+    """Return the workload for prices and expected durations. It assumes that every audit passes.
 
-    Time limits must not use it, because the verifier and the judges sample after a mismatch.
+    Time limits must not use it, because after a mismatch the verifier and the judges sample token by token.
     """
     return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
 

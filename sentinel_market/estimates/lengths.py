@@ -31,9 +31,12 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     Args:
         train, validation: `Sequences.lengths` of each part of the corpus.
     """
-    training, num_replicas, size = spec.training, spec.parallelism.replicas, spec.training.rows_per_step
+    training = spec.training
+    num_replicas = spec.parallelism.replicas
+    size = training.rows_per_step
     num_batches = min(training.steps * num_replicas, math.ceil(_MAX_EPOCHS * len(train) / size))
-    first_epoch, start = divmod(spec.start.sequences // training.batch_size * size, len(train))
+    num_skipped_rows = spec.start.sequences // training.batch_size * size
+    first_epoch, start = divmod(num_skipped_rows, len(train))
     stop = start + num_batches * size
     epochs = range(first_epoch, first_epoch + math.ceil(stop / len(train)))
     rows = np.concatenate([shuffled_rows(spec.seed, epoch, len(train)) for epoch in epochs])[start:stop]
@@ -47,16 +50,18 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
         """
         columns = np.arange(batches.shape[1])
         # Each row gets the length of the longest row in its microbatch.
-        padded = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)[:, columns // microbatch_size]
+        longest = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)
+        padded = longest[:, columns // microbatch_size]
         totals = np.cumsum(np.append(0.0, flops[padded]))
         window = min(window, padded.size)
         highest = (totals[window:] - totals[:-window]).max() / window
         return int(np.searchsorted(flops, highest * (1 - 1e-6)))  # The margin is for rounding errors.
 
     batches = train.numpy()[rows].reshape(num_batches, size)
-    together = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
+    rows_per_pass = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
     owners = np.arange(num_batches) % num_replicas  # See `TrainSpec.remaining_batches`.
-    mean_length = max(measure(batches[owners == replica], together, _WINDOW_STEPS * size) for replica in set(owners))
+    window_rows = _WINDOW_STEPS * size
+    mean_length = max(measure(batches[owners == replica], rows_per_pass, window_rows) for replica in set(owners))
     if spec.data.shards:  # Shards are fetched only during training, so their rows count as full.
         mean_length = spec.model.seq_len
     evaluated = validation.numpy()[None, : training.eval_sequences]

@@ -3,8 +3,8 @@
 Start at `list_stage_plans`, for a process that trains one pipeline stage, and at `list_pipeline_plans`, for a process
 that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
 of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
-that pass through a streamed layer together (see `engine.streaming`), or RESIDENT. Local steps that train all weights
-stream with the whole step as one group (see `engine.offloading`). `_plan_offloading` has their memory.
+that pass through a streamed layer together (see `stages.streaming`), or RESIDENT. Local steps that train all weights
+stream with the whole step as one group (see `stages.offloading`). `_plan_offloading` has their memory.
 """
 
 from __future__ import annotations
@@ -73,10 +73,10 @@ _MAX_KEPT_BYTES: Final = 1 << 30
 _SPARE_SHARE: Final = 0.8
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
 _LOGIT_COPIES: Final = 5
-# A token's temporaries count twice, because a CUDA graph keeps its own.
-# They are one layer's keys and values, which attention may repeat for each query head.
+# Decoding a token makes temporary copies of one layer's keys and values, which attention may repeat for each query
+# head. They count twice, because a CUDA graph keeps its own temporaries.
 _LAYER_CACHE_COPIES: Final = 2
-# They also include a few fp32 tensors over the vocabulary, from which the token is drawn.
+# Decoding also holds this many fp32 tensors over the vocabulary, from which the token is drawn.
 _DISTRIBUTION_COPIES: Final = 10
 # A layer is counted as keeping this many tensors of the model's width for its backward pass.
 _HIDDEN_STATE_COPIES: Final = 12
@@ -151,7 +151,7 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
     """Return the ways to train the largest stage, from the fastest, which is resident, to the slowest.
 
     Args:
-        num_vectors: The vectors on the host of a GPU.
+        num_vectors: The vectors in main memory, if the stage is on a GPU or streams its trained layers.
     """
     plans = []
     for group in group_sizes(spec):
@@ -204,14 +204,15 @@ def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> Memo
 def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
     """Return the plans of a local run. On CUDA, each comes after its faster variant with the optimizer on the GPU.
 
-    The variant keeps the host's memory, because the run falls back to the host. Local steps merge on the host.
+    The variant reserves as much main memory, because the run may fall back to the host's optimizer. Local steps have
+    no such variant, because they merge on the host.
     """
     if spec.training.has_local_steps or not device.startswith("cuda"):
         return plans
     state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
-    extra = (
-        state + max(decoded_update_bytes(spec), merge_bytes(spec)) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
-    )
+    updates = max(decoded_update_bytes(spec), merge_bytes(spec))
+    temporaries = _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
+    extra = state + updates + temporaries
     if spec.training.uses_reference_model:
         extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
     variants = []
@@ -231,8 +232,10 @@ def pipeline_state(spec: TrainSpec) -> PipelineState:
 
 def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
     """Return the fastest plan that fits this much memory, or else the smallest."""
-    fitting = (plan for plan in plans if plan.fits(host_bytes=host_bytes, device_bytes=device_bytes))
-    return next(fitting, min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes)))
+    for plan in plans:
+        if plan.fits(host_bytes=host_bytes, device_bytes=device_bytes):
+            return plan
+    return min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes))
 
 
 def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
@@ -247,7 +250,8 @@ def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryP
     layer_bytes = _layer_bytes(spec, spec.training.precision)
     # An optimizer on the GPU needs the quantized gradient and one of its vectors only after the passes.
     idle_bytes = decoded_update_bytes(spec) + sum(vector_sizes(spec)) if plan.device_optimizer else 0
-    num_fitting = int((idle_bytes + _SPARE_SHARE * (device_bytes - plan.device_bytes)) / layer_bytes)
+    spare_bytes = _SPARE_SHARE * (device_bytes - plan.device_bytes)
+    num_fitting = int((idle_bytes + spare_bytes) / layer_bytes)
     num_kept = min(max(0, num_fitting), _num_layers(spec, _DEEPEST_STAGE))
     added_bytes = max(0, num_kept * layer_bytes - idle_bytes)
     return plan._replace(kept_layers=num_kept, device_bytes=plan.device_bytes + added_bytes)
@@ -266,8 +270,13 @@ def group_sizes(spec: TrainSpec) -> list[int]:
         return [RESIDENT]
     if spec.training.sampling is not None:
         return [RESIDENT]  # Streaming would read all layers again for each sampled token.
-    largest = max(1, min(spec.training.num_microbatches, _MAX_GROUP_TOKENS // _microbatch_tokens(spec)))
-    return [RESIDENT, *(largest >> halvings for halvings in range(largest.bit_length()))]
+    max_microbatches = _MAX_GROUP_TOKENS // _microbatch_tokens(spec)
+    group = max(1, min(spec.training.num_microbatches, max_microbatches))
+    sizes = [RESIDENT]
+    while group:
+        sizes.append(group)
+        group //= 2
+    return sizes
 
 
 def streamed_bytes_per_step(spec: TrainSpec) -> int:
@@ -393,7 +402,8 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     if sampling is None:
         return workspace + activations + logits
     rows = min(sampling.wave_size, spec.training.batch_size)
-    if sampling.environment:  # One row of a wave can have read nearly all its tokens, while another has nearly none.
+    if sampling.environment:
+        # A later turn pads all rows to the longest history, while a short row may still sample nearly `max_tokens`.
         model = replace(model, seq_len=model.seq_len + sampling.max_tokens)
     wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
     if portable and sampling.stores_codes:
@@ -402,7 +412,9 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
 
 
 def _stored_code_bytes(model: ModelSection) -> int:
-    return _CODE_BYTES * (model.num_layers * (model.layer_weights + model.layer_trained) + model.vocab_size * model.dim)
+    in_layers = model.num_layers * (model.layer_weights + model.layer_trained)
+    in_head = model.vocab_size * model.dim
+    return _CODE_BYTES * (in_layers + in_head)
 
 
 def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
@@ -428,7 +440,11 @@ def _local_state_bytes(spec: TrainSpec) -> int:
     """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
     parameters = get_parameter_specs(spec.model, 0, 1)
     uses_muon = spec.training.optimizer == "muon"
-    return _FLOAT_BYTES * sum(item.size * (2 if uses_muon and item.is_hidden_matrix else 3) for item in parameters)
+    num_elements = 0
+    for parameter in parameters:
+        num_moments = 1 if uses_muon and parameter.is_hidden_matrix else 2
+        num_elements += parameter.size * (1 + num_moments)
+    return _FLOAT_BYTES * num_elements
 
 
 def _stepping_bytes(spec: TrainSpec) -> int:
@@ -569,6 +585,6 @@ def rank_device_bytes(spec: TrainSpec, num_ranks: int) -> int:
     """Estimate the memory of each of `num_ranks` GPUs, in bytes."""
     model = spec.model
     layer_bytes = model.frozen_layer_bytes(spec.training.precision)
-    stage_bytes = model.num_layers // spec.parallelism.stages * layer_bytes
+    frozen_bytes = model.num_layers // spec.parallelism.stages * layer_bytes
     # Start from a single GPU. Replace its frozen layers by one shard of them, and add the layers that are gathered.
-    return stage_device_bytes(spec) - stage_bytes + stage_bytes // num_ranks + _GATHERED_LAYERS * layer_bytes
+    return stage_device_bytes(spec) - frozen_bytes + frozen_bytes // num_ranks + _GATHERED_LAYERS * layer_bytes

@@ -21,7 +21,8 @@ from sentinel_market.utils.text import describe_shortage
 
 def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_bytes: int = sys.maxsize) -> MemoryPlan:
     """Return the fastest plan that fits the memory that is free now. Raises InsufficientMemoryError."""
-    free, free_on_gpu = free_memory(), free_device_memory(device) or 0
+    free = free_memory()
+    free_on_gpu = free_device_memory(device) or 0
     # The estimates include the libraries and the CUDA context, which this process has loaded already.
     device_bytes = min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes)
     plan = choose_memory_plan(plans, host_bytes=free + memory.PROGRAM_BYTES, device_bytes=device_bytes)

@@ -61,7 +61,7 @@ def measure_speeds(device: str) -> tuple[int, int]:
 def measure_portable_flops(device: str) -> int:
     """Return the FLOP/s of LoRA on a frozen base in the portable class, or 0 if the device fails the self-test.
 
-    It is measured once a process, in a child.
+    It is measured in a child process, and the result is cached.
 
     Raises:
         ConfigError: The device cannot train.
@@ -75,7 +75,8 @@ def measure_portable_flops(device: str) -> int:
 def check_graphs(device: str) -> bool:
     """Sample a few tokens of a small model, and return False if a CUDA graph has failed in this process."""
     if device.startswith("cuda"):
-        case = StepCase(model=choose_timed_model("cpu")[0], seq_len=_GRAPH_TEST_TOKENS)
+        settings, _, _ = choose_timed_model("cpu")
+        case = StepCase(model=settings, seq_len=_GRAPH_TEST_TOKENS)
         with temporary_store():
             case.sample_long_batch(case.build_stages(portable=False, device=device)[0], "fp32")
     return GraphedStep.is_allowed
@@ -113,7 +114,8 @@ def measure_disk_speed() -> int:
         os.fsync(file.fileno())
         if sys.platform == "linux":
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        return round(len(content) / time_fastest_run(lambda: os.preadv(file.fileno(), [content], 0), 1))
+        seconds = time_fastest_run(lambda: os.preadv(file.fileno(), [content], 0), 1)
+        return round(len(content) / seconds)
 
 
 def choose_timed_model(device: str) -> tuple[dict[str, Any], int, int]:

@@ -83,10 +83,10 @@ class Workload:
     """The model, its data and the machine, which decide the cost of a step of any size.
 
     Attributes:
-        mean_length: The mean number of tokens in a sequence. With `sampling` it is a prompt.
+        mean_length: The mean number of tokens in a sequence. With `sampling`, only the prompt counts.
         validation_length: The same for a validation sequence.
         hardware: The machine that trains a stage.
-        sampling: The settings of an objective that samples. Every completion counts with its greatest length.
+        sampling: The settings of an objective that samples. Every completion counts as `max_tokens` long.
         cache_size: The elements in the KV cache of one full sequence.
         microbatch_size: The number of sequences in one forward pass.
         max_batch_size: The most sequences in a default step of a swarm's replica.
@@ -203,25 +203,33 @@ class Workload:
         """
         assert self.sampling is not None
         flops = self.flops(machine)
-        reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
+        reading_tokens = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
-        weights = reading * token_flops / flops
+
+        # A wave reads all weights once for each position.
+        weight_seconds = reading_tokens * token_flops / flops
         if not (self.portable and self.sampling.stores_codes):
-            weights = weights * (_ROUNDING_READS if self.portable else 1) + self.decoding_seconds(machine)
+            num_reads = _ROUNDING_READS if self.portable else 1
+            weight_seconds = weight_seconds * num_reads + self.decoding_seconds(machine)
         # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
-        rows = num_completions * self.sampling.max_tokens * (token_flops + 2 * reading * self.cache_size) / flops
-        computing = rows + num_waves * self.sampling.max_wave_positions * weights
+        cache_flops = 2 * reading_tokens * self.cache_size
+        row_seconds = num_completions * self.sampling.max_tokens * (token_flops + cache_flops) / flops
+        compute_seconds = row_seconds + num_waves * self.sampling.max_wave_positions * weight_seconds
+
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
-        prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
-        prefill += self.rereading_seconds(num_completions, machine)
-        return prefill + max(computing, num_waves * self._wave_launch_seconds(self.sampling, machine))
+        prompt_length = self.model.seq_len - self.sampling.max_tokens
+        prefill_seconds = num_prefills * forward_flops(self.model, prompt_length) / flops
+        prefill_seconds += self.rereading_seconds(num_completions, machine)
+        launch_seconds = num_waves * self._wave_launch_seconds(self.sampling, machine)
+        return prefill_seconds + max(compute_seconds, launch_seconds)
 
     def rereading_seconds(self, num_episodes: int, machine: Hardware) -> float:
         """Return the time of the prefills after the first turn. Each may read whole sequences, but skips the head."""
         assert self.sampling is not None
         model = self.model
-        flops = forward_flops(model, model.seq_len) - 2 * model.seq_len * model.dim * model.vocab_size
+        head_flops = 2 * model.seq_len * model.dim * model.vocab_size
+        flops = forward_flops(model, model.seq_len) - head_flops
         return (self.sampling.max_turns - 1) * num_episodes * flops / self.flops(machine)
 
     def _wave_launch_seconds(self, sampling: SamplingSection, machine: Hardware) -> float:
@@ -309,7 +317,7 @@ def forward_flops(model: ModelSection, length: int) -> int:
 
 
 def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
-    """Estimate the disk that the base model of the largest stage takes."""
+    """Estimate the disk space that the base model of the largest stage takes."""
     if not model.is_pretrained:
         return 0
     num_tables = 1 if stages > 1 or model.has_tied_embeddings else 2

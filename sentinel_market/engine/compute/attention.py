@@ -77,7 +77,7 @@ class StoredCodes(NamedTuple):
 
 @kernel(lambda device: [(example(device, 1030, 72), example(device, 1030, 72).flip(0))])
 def round_tokens(key: Tensor, value: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return the codes [M, D] and the scales [M, 1] of keys without their anchors, and then those of values."""
+    """Return the codes [M, D] and scales [M, 1] of the keys, then of the values. Subtract the keys' anchors first."""
     return *to_codes(key, -1), *to_token_codes(value)
 
 
@@ -104,7 +104,7 @@ def attend(
         stored: If given, `key` and `value` are codes in fp16. The result has the same bits, but no gradient.
     """
     batch_size, num_heads, num_queries, width = query.shape
-    assert width <= MAX_TERMS  # `engine.checks` refuses a model with wider heads.
+    assert width <= MAX_TERMS  # `stages.checks` refuses a model with wider heads.
     num_key_heads = key.shape[1]
     query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
 
@@ -112,8 +112,11 @@ def attend(
     # first key lowers all scores of a query by the same offset. Softmax ignores that offset, but a
     # soft cap and a sink do not, so they are corrected for it below.
     if stored is None:
+        # `anchors` holds the first key of each key's document.
         anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
-        key, anchors, scales = key - anchors, anchors[:, :, mask.queries], None
+        key = key - anchors
+        anchors = anchors[:, :, mask.queries]
+        scales = None
     else:
         anchors, scales = stored
     offsets = None
@@ -122,7 +125,8 @@ def attend(
     if sinks is not None and offsets is not None:
         sinks = sinks.view(num_key_heads, -1).repeat(batch_size, num_queries)
         if softcap is None:
-            sinks, offsets = sinks - offsets, None
+            sinks = sinks - offsets
+            offsets = None
 
     query, key, value = (x.reshape(batch_size * num_key_heads, -1, width) for x in (query, key, value))
     output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap, scales)  # type: ignore[no-untyped-call]
@@ -172,9 +176,11 @@ def _list_tiles(
 ) -> Iterator[tuple[slice, slice, _Tile]]:
     """Yield the queries and the keys of each tile that the mask does not hide, and its inputs."""
     num_heads, num_rows, _ = query.shape
-    num_keys, device = key.shape[1], query.device
+    num_keys = key.shape[1]
+    device = query.device
     batch_size, num_queries = mask.first_keys.shape
-    group_size, num_earlier_keys = num_rows // num_queries, num_keys - num_queries
+    group_size = num_rows // num_queries
+    num_earlier_keys = num_keys - num_queries
     tokens = torch.arange(num_rows, device=device) // group_size  # [R]
     sequences = torch.arange(num_heads, device=device).unsqueeze(1) // (num_heads // batch_size)  # [N, 1]
     first_keys = _to_device(mask.first_keys, query)[sequences, tokens].float()
@@ -185,8 +191,11 @@ def _list_tiles(
     # Reading a mask from a GPU would sync, so with such a mask no tile is skipped.
     earliest_keys = mask.first_keys.amin(0).tolist() if mask.first_keys.is_cpu else [0]
     for keys in split(num_keys, MAX_TOKENS):
-        # Stored codes are read in place, because a copy would take longer than their product.
-        own_key, own_value = (_cut(x, keys) if scales is None else x[:, keys] for x in (key, value))
+        if scales is None:
+            own_key, own_value = _cut(key, keys), _cut(value, keys)
+        else:
+            # Stored codes are read in place, because a copy would take longer than their product.
+            own_key, own_value = key[:, keys], value[:, keys]
         # Only the queries from `start` to `stop` can see any of these keys.
         start = max(0, keys.start - num_earlier_keys) * group_size
         stop = bisect_left(earliest_keys, keys.stop) * group_size
@@ -237,7 +246,8 @@ class _Attention(torch.autograd.Function):
                 output[:, rows].mul_(decay.unsqueeze(-1)).add_(own_output)
                 totals[:, rows].mul_(decay).add_(own_totals)
             # A query that sees no key gives zeros.
-            maxima, totals = _or_zero(maxima), totals.masked_fill_(totals == 0, 1)
+            maxima = _or_zero(maxima)
+            totals.masked_fill_(totals == 0, 1)
             output.div_(totals.unsqueeze(-1))
         context.save_for_backward(query, key, value, offsets, sinks, output, maxima, totals)
         context.options = options
@@ -266,11 +276,16 @@ def _or_zero(maxima: Tensor) -> Tensor:
 
 def _compute_scores(tile: _Tile) -> tuple[Tensor, Tensor | None]:
     """Return the scores [N, R, K], which are -Inf where a key is hidden, and the derivative of their cap."""
-    codes, scales = to_codes(tile.key.mT, -2) if tile.scales is None else (tile.key.mT, tile.scales[:, :1])
-    scores, slopes = multiply_codes(tile.query, codes, scales), None
+    if tile.scales is None:
+        codes, scales = to_codes(tile.key.mT, -2)
+    else:
+        codes, scales = tile.key.mT, tile.scales[:, :1]
+    scores = multiply_codes(tile.query, codes, scales)
+    slopes = None
     if tile.softcap is not None and tile.offsets is not None:
         capped = kernels.tanh(scores.add_(tile.offsets.unsqueeze(-1)).div_(tile.softcap))
-        scores, slopes = capped * tile.softcap, 1 - capped * capped
+        scores = capped * tile.softcap
+        slopes = 1 - capped * capped
     is_hidden = (tile.key_indices < tile.first_keys.unsqueeze(-1)) | (tile.key_indices > tile.last_keys.unsqueeze(-1))
     if tile.selected is not None:
         is_hidden = is_hidden | ~tile.selected
@@ -298,7 +313,8 @@ def _example_tiles(device: str | torch.device) -> list[_Tile]:
 
 def _forward_examples(device: str | torch.device) -> list[tuple[Any, ...]]:
     """Return the arguments for `_example_tiles`, and for the plain and the capped tile with views of stored codes."""
-    plain, _, capped = tiles = _example_tiles(device)
+    tiles = _example_tiles(device)
+    plain, _, capped = tiles
     key, key_scales, value, value_scales = round_tokens.function(plain.key, plain.value)
     key, value = torch.stack([key, value], dim=1).half().unbind(1)
     scales = torch.cat([key_scales.mT, value_scales.mT], dim=1)
@@ -327,16 +343,23 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
     output.masked_fill_((own_maxima == -math.inf).unsqueeze(-1), 0)
 
     new_maxima = torch.maximum(maxima, own_maxima)
-    decay, share = (kernels.exp(part - _or_zero(new_maxima)) for part in (maxima, own_maxima))
+    decay = kernels.exp(maxima - _or_zero(new_maxima))
+    share = kernels.exp(own_maxima - _or_zero(new_maxima))
     return output.mul_(share.unsqueeze(-1)), totals.mul_(share), decay, new_maxima
 
 
-@kernel(
-    lambda device: [
-        (tile.query.flip(1), tile.first_keys * 2.0**-6, tile.first_keys.abs() * 2.0**-2, *tile)
-        for tile in _example_tiles(device)
-    ]
-)
+def _backward_examples(device: str | torch.device) -> list[tuple[Any, ...]]:
+    """Return the arguments of `_differentiate_tile` for `_example_tiles`. The first three are arbitrary numbers."""
+    examples = []
+    for tile in _example_tiles(device):
+        gradient = tile.query.flip(1)
+        means = tile.first_keys * 2.0**-6
+        maxima = tile.first_keys.abs() * 2.0**-2
+        examples.append((gradient, means, maxima, *tile))
+    return examples
+
+
+@kernel(_backward_examples)
 def _differentiate_tile(
     gradient: Tensor, means: Tensor, maxima: Tensor, *inputs: Any
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:

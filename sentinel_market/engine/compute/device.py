@@ -50,7 +50,7 @@ class Backend(ABC):
         label: Its display name.
         device_type: Its name in torch, and in `--device`.
         is_tested: Whether this project's tests have ever run on it.
-        is_auditable: Whether its steps can be replayed bit for bit. Otherwise it serves only local runs that name it.
+        is_auditable: Whether its steps can be replayed bit for bit. If not, only a local run can select it.
         collectives: The backend of torch.distributed for several devices, or None if a program can use only one.
     """
 
@@ -167,7 +167,7 @@ class _Cuda(Backend):
     def has_bf16(self, device: str) -> bool:
         import torch
 
-        # NVIDIA's cards have it since Ampere, and AMD's all report a higher number.
+        # NVIDIA's cards have bf16 since Ampere (compute capability 8.0). All AMD cards report a higher capability.
         # `torch.cuda.is_bf16_supported` would count Turing's emulation, and knows only the current device.
         return torch.cuda.get_device_capability(device) >= (8, 0)
 
@@ -272,7 +272,8 @@ def list_devices(option: str | None) -> tuple[str, ...]:
     gpus = tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
     if option == "all":
         return gpus or (choose_device(),)
-    names = tuple(map(str.strip, (option or choose_device()).split(",")))
+    requested = option or choose_device()
+    names = tuple(name.strip() for name in requested.split(","))
     are_gpus = len(set(names).intersection(gpus)) == len(names)
     if len(names) > 1 and not (are_gpus or all(map(is_cpu, names))):
         raise ConfigError(
@@ -283,7 +284,7 @@ def list_devices(option: str | None) -> tuple[str, ...]:
 
 
 def use_loopback() -> None:
-    """Keep `torch.distributed` on this machine. Its processes trust what they receive, so no other may reach them."""
+    """Keep `torch.distributed` on this machine. Its processes trust all input, so other hosts must not connect."""
     loopback = "lo0" if sys.platform == "darwin" else "lo"
     os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback)
 

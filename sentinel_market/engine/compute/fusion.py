@@ -98,8 +98,8 @@ class Kernel(Generic[P, R]):
     """A function of tensors without autograd, which runs fused if the implementation of this process is compiled.
 
     Args:
-        function: The eager form. Its arguments are positional. Each is a contiguous tensor, the transpose of a
-            contiguous tensor, a view like that of its example, or None. The first argument is never None.
+        function: The eager form. Its arguments are positional. Each is None, a contiguous tensor, the transpose of
+            one, or a view with the same layout as that argument has in `examples`. The first argument is never None.
         examples: Returns one tuple of arguments for each graph to compile on a device. Any two examples must differ
             in their `_signature`. A call runs eagerly if it has a dimension of size 1 where its example does not.
     """
@@ -135,7 +135,8 @@ class Kernel(Generic[P, R]):
             torch._C._ForceDispatchKeyGuard(_INCLUDED_KEYS, _EXCLUDED_KEYS),
             torch.no_grad(),
             torch._dynamo.config.patch(recompile_limit=_MAX_GRAPHS, specialize_float=True),
-            shape_config.patch(use_duck_shape=False),  # type: ignore[attr-defined]  # Sizes are equal only if they must.
+            # By default, equal sizes in the example share one symbol, and the graph then requires them to be equal.
+            shape_config.patch(use_duck_shape=False),  # type: ignore[attr-defined]
         ):
             try:
                 options = INDUCTOR_OPTIONS | {"guard_filter_fn": _choose_guards}
@@ -175,7 +176,9 @@ def example(device: str | torch.device, *shape: int, dtype: torch.dtype = torch.
     subnormal, tiny and huge numbers, and to zeros of both signs. In a vector, each element counts as a row.
     """
     index = torch.arange(math.prod(shape))
-    values = ((index * 40_503 % 65_521 * index % 16_777_213).float() * 2.0**-21 - 4).view(shape)
+    # A hash of the index gives pseudo-random integers below 2^24, which fp32 holds exactly. Both moduli are primes.
+    hashes = index * 40_503 % 65_521 * index % 16_777_213
+    values = (hashes.float() * 2.0**-21 - 4).view(shape)
     rows = values.view(-1, shape[-1] if len(shape) > 1 else 1)
     rows[:3, 0] = torch.tensor([math.nan, math.inf, -math.inf])
     rows[-4:] *= torch.tensor([[2.0**-130], [2.0**-105], [2.0**40], [0.0]])

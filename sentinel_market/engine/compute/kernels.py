@@ -47,7 +47,12 @@ _DECIMAL: Final = decimal.Context(prec=30, rounding=decimal.ROUND_HALF_EVEN, tra
 def _elementwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Make a `Kernel` of an elementwise function of equally shaped tensors. It sees them flattened."""
     num_arguments = function.__code__.co_argcount
-    fused = Kernel(function, lambda device: [tuple(example(device, 99_991) * (3 + n) for n in range(num_arguments))])
+
+    def make_examples(device: str | torch.device) -> list[tuple[Tensor, ...]]:
+        arguments = tuple(example(device, 99_991) * (3 + index) for index in range(num_arguments))
+        return [arguments]
+
+    fused = Kernel(function, make_examples)
 
     @wraps(function)
     def run(*tensors: Tensor) -> Tensor:
@@ -90,7 +95,8 @@ def total(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -
         return x.sum(list(dims or ()), keepdim=keepdim) + 0.0
     summed = sorted(dim % x.ndim for dim in dims or range(x.ndim))
     count = _count(x, summed)
-    rows = x.movedim(summed, list(range(-len(summed), 0))).contiguous().view(-1, count)
+    last_dims = list(range(-len(summed), 0))
+    rows = x.movedim(summed, last_dims).contiguous().view(-1, count)
     sums = total_of_rows(rows, constant(grid_factor(count), x, torch.float64))
     sums = sums.view([1 if dim in summed else size for dim, size in enumerate(x.shape)])
     return sums if keepdim else sums.squeeze(summed)
@@ -129,10 +135,13 @@ def scatter_add(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
 
 def cumsum(x: Tensor, dim: int) -> Tensor:
     """Return the cumulative sum along `dim`, in the fixed order of Hillis and Steele's scan."""
-    length, sums = x.shape[dim], x.clone()
+    length = x.shape[dim]
+    sums = x.clone()
     for level in range((length - 1).bit_length()):
         distance = 1 << level
-        sums.narrow(dim, distance, length - distance).add_(sums.narrow(dim, 0, length - distance).clone())
+        earlier = sums.narrow(dim, 0, length - distance)
+        later = sums.narrow(dim, distance, length - distance)
+        later.add_(earlier.clone())  # The two views may overlap.
     return sums
 
 

@@ -1,4 +1,4 @@
-"""Tensors in the blobs of `utils.mapped`. A large one is the read-only map of a file, so clone it before writing."""
+"""Tensors in the blobs of `utils.mapped`. A large tensor is memory-mapped and read-only, so clone it to write."""
 
 from __future__ import annotations
 

@@ -3,10 +3,10 @@
 Under `portable_arithmetic`, each aten operator on floats is handled in one of three ways. It runs as it is, if it only
 moves or compares numbers, or is one operation that IEEE 754 rounds. Or it is replaced by one of `kernels` or
 `products`. Or it is refused. So a model with an unknown operator fails, and its bits never depend on the machine.
-Attention and frozen matrices have autograd functions of their own, in `attention` and in `engine.base_weights`.
+Attention and frozen matrices have autograd functions of their own, in `attention` and in `layers.base_weights`.
 
-Operators on integers run as they are. Only the bits of a NaN may differ between machines. They never reach a number
-that is not NaN.
+Operators on integers run as they are. Only the bits of a NaN may differ between machines. Those bits never affect
+a result that is not NaN.
 """
 
 from __future__ import annotations
@@ -168,7 +168,8 @@ def _index_put(x: Tensor, indices: Sequence[Tensor | None], source: Tensor, accu
 
 def _scatter(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
     """Run `scatter`, as the backward pass of `topk` does. Repeated indices are refused, as in `_index_put`."""
-    _require(bool(index.sort(dim).values.diff(dim=dim).all()), "scatter.src with a repeated index")
+    are_distinct = bool(index.sort(dim).values.diff(dim=dim).all())
+    _require(are_distinct, "scatter.src with a repeated index")
     return x.scatter(dim, index, source)
 
 
@@ -310,11 +311,12 @@ def _run_arithmetic(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     if rule is None or not options.keys() <= _KNOWN_OPTIONS:
         _refuse(func)
     result = rule(*args, **options)
-    return result if name == base_name else args[0].copy_(result)
+    is_in_place = name != base_name
+    return args[0].copy_(result) if is_in_place else result
 
 
 def _float_types(values: Any) -> set[torch.dtype]:
-    """Return the types of all tensors in nested lists that hold neither integers nor booleans."""
+    """Return the dtypes of all floating-point and complex tensors in nested lists."""
     dtypes = set()
     for value in values:
         if isinstance(value, list | tuple):

@@ -83,8 +83,11 @@ def _operands(device: str | torch.device) -> list[tuple[Any, ...]]:
     """Return the layouts of a linear layer's forward pass, and of the gradients of its input and its weight."""
     examples = []
     for batch, m, k, n in ((1, 1040, 1100, 1030), (130, 70, 140, 150)):
-        a, b = example(device, batch, m, k), example(device, batch, k, n)
-        examples += [(a, example(device, batch, n, k).mT), (a, b), (example(device, batch, k, m).mT, b)]
+        a = example(device, batch, m, k)
+        b = example(device, batch, k, n)
+        transposed_a = example(device, batch, k, m).mT
+        transposed_b = example(device, batch, n, k).mT
+        examples += [(a, transposed_b), (a, b), (transposed_a, b)]
     return examples
 
 
@@ -106,14 +109,19 @@ def multiply_tokens(weights: Tensor, values: Tensor) -> Tensor:
 
 
 def _frozen_operands(device: str | torch.device) -> list[tuple[Any, ...]]:
-    inputs, center = example(device, 1040, 1100), example(device, 1030) * 2.0**-4
+    inputs = example(device, 1040, 1100)
+    center = example(device, 1030) * 2.0**-4
     # Inductor cannot compile for bf16 on a Turing card, so that card multiplies such a matrix eagerly.
     has_bf16 = find_backend(str(device)).has_bf16(str(device))
-    return [
-        (inputs, matrix, center, find_scales(matrix - center, 0).squeeze(0))
-        for dtype in ((torch.bfloat16, torch.float32) if has_bf16 else (torch.float32,))
-        for matrix in (example(device, 1100, 1030, dtype=dtype), example(device, 1030, 1100, dtype=dtype).mT)
-    ]
+    dtypes = [torch.bfloat16, torch.float32] if has_bf16 else [torch.float32]
+    examples = []
+    for dtype in dtypes:
+        contiguous = example(device, 1100, 1030, dtype=dtype)
+        transposed = example(device, 1030, 1100, dtype=dtype).mT
+        for matrix in (contiguous, transposed):
+            scales = find_scales(matrix - center, 0).squeeze(0)
+            examples.append((inputs, matrix, center, scales))
+    return examples
 
 
 @kernel(_frozen_operands)
@@ -177,7 +185,8 @@ def matmul_stored(
         a = a.repeat(2, 1)
 
     def multiply_block(terms: slice, columns: slice) -> Tensor:
-        key, inputs = (terms.start, columns.start), a[:, terms].contiguous()
+        key = (terms.start, columns.start)
+        inputs = a[:, terms].contiguous()
         if known_codes is None or key not in known_codes:
             block = _dense(decode(terms, columns))
             own_center = a.new_zeros(block.shape[1]) if center is None else center[columns]

@@ -43,7 +43,10 @@ def block_bytes(shape: Shape, bits: int) -> int:
 
 def centring_bytes(shape: Shape) -> int:
     """Return the bytes of the channel means, channel scales and outlier tokens (bf16), and the indices (uint32)."""
-    return 2 * (2 + count_outliers(shape)) * shape[2] + 4 * count_outliers(shape)
+    _, _, width = shape
+    num_outliers = count_outliers(shape)
+    num_rows = 2 + num_outliers  # The means and the scales are one row each.
+    return 2 * num_rows * width + 4 * num_outliers
 
 
 def count_blocks(shape: Shape) -> int:

@@ -24,7 +24,7 @@ class CheckpointManifest(JsonModel):
     """The index of a checkpoint.
 
     Attributes:
-        stages: The digest of each stage's `engine.checkpoint.Checkpoint`.
+        stages: The digest of each stage's `steps.checkpoint.Checkpoint`.
         updates: In a swarm, the digest of each stage's merged update. Applying these updates to the previous
             checkpoint gives this checkpoint.
     """

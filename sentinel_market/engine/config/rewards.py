@@ -33,8 +33,8 @@ class Reward:
         start: The answer begins after the last occurrence of this marker. A completion without it scores 0.
         end: The answer ends at the next occurrence of this marker. A completion without it scores 0.
         text: For `contains`, the words to find in place of the reference answer.
-        max_chars: For `length`, the most characters with the full score. Twice as many score a half. With
-            0 there is no such limit.
+        max_chars: For `length`, the most characters that get the full score. An answer of twice that length scores
+            0.5. With 0 there is no such limit.
         file: For `python`, the function's file. A spec has only its base name.
         function: For `python`, the function's name.
     """
@@ -131,10 +131,14 @@ def parse_reward(text: str) -> Reward:
     lexer.commenters = lexer.escape = ""
     try:
         head, *words = list(lexer) or [""]
-        return _REWARD.validate_json(json.dumps({**_parse_head(head), **dict(map(_parse_setting, words))}))
+        values: dict[str, Any] = _parse_head(head)
+        values.update(_parse_setting(word) for word in words)
+        return _REWARD.validate_json(json.dumps(values))
     except ValidationError as error:
         first = error.errors()[0]
-        problem = " ".join([*map(str, first["loc"][:1]), first["msg"].removeprefix("Value error, ")])
+        problem = first["msg"].removeprefix("Value error, ")
+        if first["loc"]:
+            problem = f"{first['loc'][0]} {problem}"
         problem = problem.replace(" Input should ", " must ")
     except ValueError as error:
         problem = str(error).lower() if "quotation" in str(error) else str(error)
@@ -154,8 +158,9 @@ def _parse_setting(word: str) -> tuple[str, Any]:
     name, equals, value = word.partition("=")
     if not equals or name not in _SETTINGS:
         raise ValueError(f"write {word!r:.60} as NAME=VALUE, with one of the names {', '.join(_SETTINGS)}")
+    convert = {"weight": float, "max_chars": int}.get(name, str)
     try:
-        return name, {"weight": float, "max_chars": int}.get(name, str)(value)
+        return name, convert(value)
     except ValueError:
         return name, value  # pydantic refuses the text later, with a message that names the expected type.
 

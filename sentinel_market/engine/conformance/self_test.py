@@ -209,7 +209,7 @@ def _choose_implementation(
     """Return the first candidate that passes.
 
     An outcome without an error is stored at once. A crash or a compiler's error may have a temporary cause, such as a
-    busy GPU. So such an outcome is stored only the second time, and never if the device would lose the portable class.
+    busy GPU. So an outcome with an error is stored only if an earlier test had an error too, and a candidate passed.
     """
     if not candidates:
         return SelfTest(None, ("the device flushes subnormal numbers to zero",))
@@ -231,7 +231,8 @@ def _choose_implementation(
         failures.append(failure)
     result = SelfTest(chosen, tuple(dict.fromkeys(failures)))
     first_error = path.with_suffix(".error")
-    if not has_error or (chosen is not None and first_error.exists()):
+    is_final = not has_error or (chosen is not None and first_error.exists())
+    if is_final:
         write_atomically(path, _STORED_RESULT.dump_json(result))
         first_error.unlink(missing_ok=True)
     else:
@@ -276,7 +277,7 @@ def _test_implementation(device: str, implementation: Implementation, niceness: 
     """In a child, return the first reason against an implementation, or None if it passes. Raises CompileError."""
     if niceness:
         os.nice(niceness)
-        # Linux may share the CPU equally among sessions, and each child has its own. So lower the session too.
+        # Linux may share the CPU equally among sessions, and each child has its own. So renice the session too.
         with suppress(OSError):
             Path("/proc/self/autogroup").write_text(str(niceness))
     prepare_child(device)
@@ -330,13 +331,16 @@ def worst_case_codes(length: int) -> Tensor:
     peaked = [_MAX_CODE] * 4 + [1] * (free - 4)
     mixed = [257 + 14 * index for index in range(min(free, 40))]
     positions = torch.arange(length)
-    negated = (positions < 0, positions % 2 == 1, positions >= free // 2, normals("signs", length) < 0)
+    # These masks negate no code, every other code, the second half, and random codes.
+    sign_masks = (positions < 0, positions % 2 == 1, positions >= free // 2, normals("signs", length) < 0)
     rows = []
     for magnitudes in (flat, peaked, mixed + [0] * (free - len(mixed))):
         while len(magnitudes) < length:  # The last codes raise the squared norm exactly to its limit.
-            magnitudes.append(min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM - sum(code * code for code in magnitudes))))
+            missing = _MAX_SQUARED_NORM - sum(code * code for code in magnitudes)
+            magnitudes.append(min(_MAX_CODE, math.isqrt(missing)))
         row = torch.tensor(magnitudes)
-        rows += [torch.where(mask, -form, form) for form in (row, row.flip(0)) for mask in negated]
+        for form in (row, row.flip(0)):
+            rows += [torch.where(mask, -form, form) for mask in sign_masks]
     return torch.stack(rows)
 
 
@@ -351,10 +355,9 @@ def _check_kernels(device: str, implementation: Implementation, *, shows_progres
     if os.environ.get("TORCHINDUCTOR_CACHE_DIR", default_cache_dir()) == default_cache_dir():
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(_kernels_folder() / "inductor")
     fusion.use_implementation(replace(implementation, compiled=False))
-    expected = {
-        name: [_run_kernel(kernel, example) for example in kernel.examples(device)]
-        for name, kernel in fusion.KERNELS.items()
-    }
+    expected = {}
+    for name, kernel in fusion.KERNELS.items():
+        expected[name] = [_run_kernel(kernel, example) for example in kernel.examples(device)]
     fusion.use_implementation(implementation, device)
     # The attention kernels are registered last, and are the likeliest to differ.
     for number, (name, kernel) in enumerate(reversed(fusion.KERNELS.items()), 1):
@@ -371,7 +374,9 @@ def _run_kernel(kernel: fusion.Kernel[..., Any], example: Sequence[Tensor | None
     """Return the digest of a kernel's results. All NaNs count as equal."""
     hasher = blake3.blake3()
     results = kernel(*example)
-    for result in results if isinstance(results, tuple) else [results]:
+    if not isinstance(results, tuple):
+        results = (results,)
+    for result in results:
         if result is not None:
             hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
     return hasher.hexdigest()

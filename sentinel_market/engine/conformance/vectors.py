@@ -69,9 +69,8 @@ def _indices(count: int, x: Tensor) -> Tensor:
 def _attend(x: Tensor) -> Tensor:
     """Attend within two documents, of which the second crosses the end of a tile."""
     starts = (torch.arange(len(x)) >= 100).long().unsqueeze(0) * 100
-    query, key, value = (
-        torch.unflatten(part, 1, (-1, 32)).transpose(0, 1)[None] for part in torch.split(x[:, :256], [128, 64, 64], 1)
-    )
+    parts = torch.split(x[:, :256], [128, 64, 64], 1)  # There are 4 query heads and 2 key heads, of width 32.
+    query, key, value = (torch.unflatten(part, 1, (-1, 32)).transpose(0, 1)[None] for part in parts)
     return attend(query, key, value, CausalMask(starts, starts), scaling=2.0**-5, sinks=x[-1, :4])
 
 
@@ -129,7 +128,7 @@ def run_operation(name: str, x: Tensor) -> tuple[Tensor, Tensor]:
 
 def _operation_results(name: str, device: str) -> Iterator[Tensor]:
     ordinary = normals("operand", *_OPERAND_SHAPE) * 3
-    # Each of these rows has one edge value in a few places. The last is made of zeros of both signs.
+    # Each of the first rows has one edge value in a few places. The row after them is made of zeros of both signs.
     extreme = ordinary.clone()
     for row, value in enumerate(_EDGE_VALUES):
         extreme[row, row::97] = value
@@ -194,7 +193,7 @@ class StepCase:
         """Return sequences of two documents each, which DPO reads as a pair."""
         ids = normals("tokens", self.microbatches, 2, self.seq_len + 1).mul(2**16).long() % self.model["vocab_size"]
         tokens, targets = ids[..., :-1].clone(), ids[..., 1:].clone()
-        tokens[..., self.seq_len // 2].bitwise_not_()
+        tokens[..., self.seq_len // 2].bitwise_not_()  # A negative id starts the second document.
         targets[..., :2] = IGNORED
         microbatches = tuple(map(Microbatch, tokens, targets))
         return Batch(microbatches, sum(count_targets(part, self.objective) for part in targets))
@@ -341,12 +340,16 @@ def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterat
     The steps add their tiny base models to this machine's store.
     """
     steps = load_vectors()["steps"]
-    computations: dict[str, Callable[[], Iterable[Tensor]]] = {
-        **{f"host/{name}": function for name, function in _HOST.items()},
-        **{f"device/{name}": partial(function, device) for name, function in _OPTIMIZER.items()},
-        **{f"operations/{name}": partial(_operation_results, name, device) for name in OPERATIONS},
-        **{f"steps/{name}": partial(_step_results, settings, device) for name, settings in steps.items()},
-    }
+    computations: dict[str, Callable[[], Iterable[Tensor]]] = {}
+    for name, host_function in _HOST.items():
+        computations[f"host/{name}"] = host_function
+    for name, device_function in _OPTIMIZER.items():
+        computations[f"device/{name}"] = partial(device_function, device)
+    for name in OPERATIONS:
+        computations[f"operations/{name}"] = partial(_operation_results, name, device)
+    for name, settings in steps.items():
+        computations[f"steps/{name}"] = partial(_step_results, settings, device)
+
     for name, compute in computations.items():
         if not prefixes or name.startswith(tuple(prefixes)):
             yield name, _digest(compute())

@@ -52,7 +52,7 @@ def _make_causal_mask(
     """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
 
     Args:
-        q_offset: The index of the first query. The decoder gives that of a single token as a tensor of shape [1].
+        q_offset: The index of the first query. When a single token is decoded, the index is a tensor of shape [1].
         attention_mask: bool, shape [B, K]. It is false for padding. Each padding token becomes a document.
         local_size: The size of a sliding window.
     """
@@ -98,16 +98,17 @@ def _attend_natively(
     bounds = [*torch.unique_consecutive(mask.document_starts + row_starts).tolist(), batch_size * length]
     lengths = [stop - start for start, stop in pairwise(bounds)]
     # Use one `split` over all rows. With slicing, autograd would allocate a full-size gradient for each document.
-    documents = [torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value)]
+    queries, keys, values = (torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value))
+    # This is the first key that each query sees, counted from the start of its document.
     first_keys = torch.split((mask.first_keys - mask.document_starts).flatten(), lengths)
     outputs = []
-    for *tensors, firsts in zip(*documents, first_keys, strict=True):
+    for index, num_tokens in enumerate(lengths):
         window = None
-        if firsts[-1]:  # The document is longer than a sliding window.
-            window = torch.ones((1, 1, len(firsts), len(firsts)), dtype=torch.bool, device=query.device)
-            # Keep a band of `len(firsts) - firsts[-1]` keys for each query, which is the window's size.
-            window.tril_().triu_(int(firsts[-1]) + 1 - len(firsts))
-        own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
+        window_size = num_tokens - int(first_keys[index][-1])  # The last query sees this many keys.
+        if window_size != num_tokens:  # The document is longer than a sliding window.
+            window = torch.ones((1, 1, num_tokens, num_tokens), dtype=torch.bool, device=query.device)
+            window.tril_().triu_(1 - window_size)
+        own_query, own_key, own_value = (x[index].unsqueeze(0).transpose(1, 2) for x in (queries, keys, values))
         outputs.append(_call_sdpa(module, own_query, own_key, own_value, window, **options)[0])
     return torch.cat(outputs, dim=1).view(batch_size, length, num_heads, -1), None
 

@@ -1,8 +1,8 @@
 """Decodes one wave of completions with a static KV cache.
 
-On a GPU, a token of most models is a fixed list of kernels without a sync, so a CUDA graph can replay it. For that,
-the shapes change only a few times in a wave, and rows go on past their stop tokens for a while. A CPU gains nothing
-from fixed shapes, and computes only what is needed. The shapes never depend on whether a graph is in use.
+On a GPU, most models decode a token with a fixed list of kernels and without a sync, so a CUDA graph can replay it.
+For that, the shapes change only a few times in a wave, and rows go on past their stop tokens for a while. A CPU gains
+nothing from fixed shapes, and computes only what is needed. The shapes never depend on whether a graph is in use.
 
 In shapes, n counts the rows, T the tokens of the longest prompt, and L the most tokens of a completion.
 """
@@ -36,12 +36,13 @@ RANDOM_BITS: Final = 42
 _PROBABILITY_SCALE: Final = 2.0**40
 # The host looks for stop tokens after this many tokens. Each look waits for the GPU.
 _SYNC_TOKENS: Final = 16
-# A GPU drops ended rows in multiples of a quarter of the wave, and at least this many, to save captures.
+# Each new number of rows needs a new CUDA graph. So a GPU keeps a multiple of this many rows, or of a quarter of the
+# wave if that is more.
 _MIN_ROW_MULTIPLE: Final = 16
 
 
 class SamplingModel(Protocol):
-    """The part of a whole-model `model.StageModel` that generation uses."""
+    """The part of a whole-model `stages.model.StageModel` that generation uses."""
 
     section: ModelSection
     device: torch.device
@@ -94,7 +95,8 @@ class Decoder:
         self, model: SamplingModel, config: TrainingConfig, prompts: Tensor, numbers: Tensor | None, *, budgets: Tensor
     ) -> None:
         assert config.sampling is not None
-        device, max_tokens = model.device, config.sampling.max_tokens
+        device = model.device
+        max_tokens = config.sampling.max_tokens
         self._model = model
         self._sampling = config.sampling
         self._microbatch_tokens = config.microbatch_size * model.section.seq_len
@@ -104,7 +106,8 @@ class Decoder:
         self._numbers = None if numbers is None else numbers.to(device)
         # The mask hides only the padding. Unwritten slots lie in the future, so causal attention hides them.
         self._mask = functional.pad(prompts != PADDING, (0, int(budgets.max())), value=True).to(device)
-        # A GPU computes a row past its budget for a while, where the model may have no more position embeddings.
+        # A GPU computes a row past its budget for a while. The position ids stop at the budget, because the model may
+        # have no position embeddings beyond it.
         max_lengths = ((prompts != PADDING).sum(dim=1) + budgets).unsqueeze(1).to(device)
         self._position_ids = (self._mask.cumsum(dim=1).minimum(max_lengths) - 1).clamp(min=0)
         # Each draw is a token and the bits of its probability.
@@ -125,8 +128,10 @@ class Decoder:
         model = self._model
         num_rows, prompt_length = self._prompts.shape
         can_capture = is_capturable(model.section)
-        span_tokens, sync_tokens, row_multiple = SPAN_TOKENS, _SYNC_TOKENS, max(_MIN_ROW_MULTIPLE, num_rows // 4)
-        # The portable bits of a recurrent family may depend on the shapes, so every device takes those of a CPU.
+        span_tokens = SPAN_TOKENS
+        sync_tokens = _SYNC_TOKENS
+        row_multiple = max(_MIN_ROW_MULTIPLE, num_rows // 4)
+        # The portable bits of a recurrent family may depend on the shapes, so every device uses a CPU's shapes.
         if model.device.type == "cpu" or (model.portable and get_family(model.section).is_recurrent):
             span_tokens = sync_tokens = row_multiple = 1
 
@@ -139,8 +144,11 @@ class Decoder:
                 has_ended |= self._budgets[self._rows.cpu()] <= column
                 if has_ended.all():
                     break
-                # The portable class has so many kernels that a capture in mid-span takes longer than the ended rows.
-                if not (model.portable and can_capture) or slot + 1 >= self._position.span.stop:
+                # Dropping rows needs a new graph. The portable class has so many kernels that capturing it takes
+                # longer than computing the ended rows until the end of the span.
+                is_capture_slow = model.portable and can_capture
+                is_end_of_span = slot + 1 >= self._position.span.stop
+                if not is_capture_slow or is_end_of_span:
                     has_new_shapes |= self._drop_rows(has_ended, row_multiple)
             if has_new_shapes:
                 self._position.span = range(slot, min(slot + span_tokens, self._mask.shape[1]))
@@ -153,8 +161,8 @@ class Decoder:
     def redraw(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Draw each token from the given tokens before it, in a teacher-forced pass. The result is like `sample`'s.
 
-        Only a drawn stop token or the end of the budget is followed by `PADDING`, and other undrawn places are 0. So a
-        row that was cut short differs from its result.
+        The result has `PADDING` only after a drawn stop token or the end of the budget. Other places that were not
+        drawn hold 0. So a claimed row that ends too early differs from the result.
 
         Args:
             tokens: The claimed turn of each row, within its budget, and then `PADDING`: int32, shape [n, L].
@@ -162,12 +170,14 @@ class Decoder:
         self._prefill()
         tokens = tokens.to(self._model.device)
         is_followed = tokens[:, 1:] != PADDING  # Only a token that has a successor is read.
-        for chunk in split(int(is_followed.sum(dim=1).max()), self._chunk_length):
+        num_columns = int(is_followed.sum(dim=1).max())
+        for chunk in split(num_columns, self._chunk_length):
             self._drop_rows(~is_followed[self._rows, chunk.start], 1)
             activation = self._append(tokens[self._rows, chunk])
             for places in torch.split(is_followed[self._rows, chunk].nonzero(), FORCED_DRAWS):
                 cache_rows, offsets = places.T
-                rows, columns = self._rows[cache_rows], chunk.start + offsets + 1
+                rows = self._rows[cache_rows]
+                columns = chunk.start + offsets + 1
                 self._draw(self._predict(activation[cache_rows, offsets]), rows, columns)
         return self._collect()
 
@@ -175,7 +185,7 @@ class Decoder:
         """Read each prompt once, copy its cache to all rows of its group, and draw their first tokens."""
         device = self._model.device
         prompts, groups, sizes = torch.unique_consecutive(self._prompts, dim=0, return_inverse=True, return_counts=True)
-        self._rows = (sizes.cumsum(dim=0) - 1).to(device)  # The last row of each group stands for it.
+        self._rows = (sizes.cumsum(dim=0) - 1).to(device)  # Only the last row of each group is computed.
         for chunk in torch.split(prompts.to(device), self._chunk_length, dim=1):
             activation = self._append(chunk)
         self._cache.reorder_cache(groups)
@@ -184,13 +194,14 @@ class Decoder:
 
     @property
     def _chunk_length(self) -> int:
-        """The tokens of each row in a pass over known tokens, which then needs less memory than a microbatch."""
+        """How many known tokens of each row one pass reads, so that it needs less memory than a microbatch."""
         # Recurrent layers do not mask the padding in an input of one token.
         return max(2, self._microbatch_tokens // len(self._rows))
 
     def _drop_rows(self, has_ended: Tensor, multiple: int) -> bool:
         """Drop ended rows from the cache, such that a multiple of `multiple` stays. Return whether any was dropped."""
-        num_kept = multiple * math.ceil(int((~has_ended).sum()) / multiple)
+        num_live = int((~has_ended).sum())
+        num_kept = multiple * math.ceil(num_live / multiple)
         if num_kept >= len(self._rows):
             return False
         kept = has_ended.int().argsort(stable=True)[:num_kept]
@@ -246,6 +257,6 @@ class Decoder:
         """Return the tokens and their probabilities, without what was drawn after a row's stop token or budget."""
         tokens, bits = self._draws.cpu().unbind(dim=2)
         is_stop = self._is_stop(tokens).int()
-        has_ended = is_stop.cumsum(dim=1) > is_stop
+        has_ended = is_stop.cumsum(dim=1) > is_stop  # This is true after a row's first stop token.
         has_ended |= torch.arange(tokens.shape[1]) >= self._budgets.unsqueeze(1)
         return tokens.masked_fill(has_ended, PADDING), bits.view(torch.float32).masked_fill(has_ended, 0)

@@ -39,6 +39,7 @@ def _run_experts(module: Any, hidden_states: Tensor, chosen: Tensor, weights: Te
         weights: The router's weight for each of them: shape [n, k].
     """
     experts, adapters = _unwrap(module)
+    # Sort the pairs of a token and an expert by the expert. `order.argsort()` undoes that below.
     order = chosen.flatten().argsort(stable=True)  # [n * k]
     counts = torch.bincount(chosen.flatten(), minlength=experts.num_experts).tolist()
     inputs = hidden_states.index_select(0, order // chosen.shape[1])  # [n * k, D]

@@ -90,7 +90,7 @@ class _StaticLayer(DynamicLayer):  # type: ignore[no-untyped-call]
         return self._position.span.stop - self._first_slot, self._first_slot
 
     def get_seq_length(self) -> Any:
-        """Return the first query's slot. For a single token it is a tensor, because a CUDA graph would fix a number."""
+        """Return the first query's slot. For a single token it is a tensor, as a CUDA graph would freeze an int."""
         position = self._position
         return position.slots if len(position.slots) == 1 else position.span.start
 
@@ -110,7 +110,7 @@ class CodeLayer(_StaticLayer):  # type: ignore[no-untyped-call]
         self._anchors = torch.empty(0)
 
     def update(self, key_states: Tensor, value_states: Tensor, *_args: object, **_kwargs: object) -> Any:
-        """Pass this layer on with the values. Rounding a key needs the mask, so attention calls `append`."""
+        """Store nothing yet, because rounding a key needs the mask. Attention gets this layer, and calls `append`."""
         return key_states, (value_states, self)
 
     def append(self, key: Tensor, value: Tensor, mask: CausalMask) -> tuple[Tensor, Tensor, StoredCodes]:

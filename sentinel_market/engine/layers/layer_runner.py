@@ -33,7 +33,8 @@ class LayerRunner:
     """Runs the layers of a run's stages. Sampling, evaluation and a reference model have no gradients, and run plainly.
 
     Attributes:
-        kept_layers: How many of a stage's last layers are exempt from activation checkpointing. It changes no bit.
+        kept_layers: How many of a stage's last layers are exempt from activation checkpointing. The results are
+            bit-identical for any number.
         is_compiled: Whether layers use `torch.compile`. That changes the rounding, so nobody can audit the steps.
     """
 
@@ -59,8 +60,8 @@ class LayerRunner:
         The whole step is repeated, because a failure in a backward pass leaves a part of the gradient behind.
 
         Args:
-            caller_can_free_memory: Whether running out of memory is raised before the compiler is given up. Freeing
-                memory changes no bit, whereas giving up the compiler does.
+            caller_can_free_memory: If true, an OutOfMemoryError without kept layers goes to the caller, who can free
+                memory and retry. That keeps the results bit-identical, whereas giving up the compiler does not.
         """
         while True:
             try:
@@ -100,9 +101,10 @@ def _make_compiled_call() -> Callable[..., Tensor]:
     settings: list[Any] = [
         # The limit is per function, and the decorators of transformers use one function for many modules.
         dynamo_config.patch(specialize_float=True, recompile_limit=64),
-        # By default, torch logs a traceback if a backward graph fails to compile, and traces it under autocast.
+        # Raise if a backward graph fails to compile, where torch would log a traceback by default.
+        # Also trace that graph without autocast, because the backward pass runs outside the autocast block.
         autograd_config.patch(force_non_lazy_backward_lowering=True, backward_pass_autocast="off"),
-        # A length that happens to equal a width must not stay tied to it.
+        # Dynamo gives equal sizes one symbol. Turn that off, as a sequence length may equal the hidden size by chance.
         shape_config.patch(use_duck_shape=False),  # type: ignore[attr-defined]
     ]
     for with_setting in settings:

@@ -4,7 +4,7 @@ It starts without any state in each update, so a verifier can replay the update 
 device, and its bits depend on the compute class. `torch.optim` would use operations that the portable class lacks.
 
 Each decoder layer, the embedding and the head is a *parameter group*, whose gradient is clipped on its own.
-So `offloading` can step a layer before the gradients of the earlier layers exist.
+So `stages.offloading` can step a layer before the gradients of the earlier layers exist.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks",
 https://kellerjordan.github.io/posts/muon/. The scale of its steps is from Liu et al., https://arxiv.org/abs/2502.16982.
@@ -87,14 +87,18 @@ class InnerOptimizer:
             NonFiniteError: See `step_group`. The groups before the failing one have been stepped, as in a streamed
                 stage. An audit hashes those weights.
         """
-        return math.hypot(*(self.step_group(layer, self.list_chunks(layer)) for layer in reversed(self._groups)))
+        norms = []
+        for layer in reversed(self._groups):
+            norms.append(self.step_group(layer, self.list_chunks(layer)))
+        return math.hypot(*norms)
 
     def list_chunks(self, layer: int) -> list[Chunk]:
         """Return the chunks of the group with this `ParameterSpec.layer`. They are views of the optimizer's state."""
         chunks = []
         for spec in self._groups.get(layer, ()):
             parts = [_split(spec, tensor.detach()) for tensor in (self.weights[spec], *self._moments[spec])]
-            chunks += [Chunk(spec, position, state) for position, state in enumerate(zip(*parts, strict=True))]
+            for position, state in enumerate(zip(*parts, strict=True)):
+                chunks.append(Chunk(spec, position, state))
         return chunks
 
     def step_group(self, layer: int, chunks: Iterable[Chunk]) -> float:
@@ -107,7 +111,8 @@ class InnerOptimizer:
             NonFiniteError: The norm is NaN or Inf. No chunk has changed.
         """
         gradients = {}
-        for spec in self._groups.get(layer, ()):  # A tied head whose final norm has no weights is no group.
+        # The head has no group if it is tied to the embedding, and the final norm has no weights.
+        for spec in self._groups.get(layer, ()):
             parameter = self._parameters[spec]
             if parameter.grad is not None:  # Otherwise no token has reached this expert.
                 gradients[spec] = _split(spec, parameter.grad.contiguous())  # A sum's bits depend on the layout.

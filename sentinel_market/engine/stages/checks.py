@@ -123,8 +123,10 @@ def _find_partition_problem(model: ModelSection, stages: int) -> str:
         )
     layers = get_layers(get_meta_model(model))
     for stage in range(stages):
-        own_layers = (layers[index] for index in stage_layers(model, stage, stages))
-        if not any(weight.requires_grad for layer in own_layers for weight in layer.parameters()):
+        parameters: list[torch.nn.Parameter] = []
+        for index in stage_layers(model, stage, stages):
+            parameters += layers[index].parameters()
+        if not any(parameter.requires_grad for parameter in parameters):
             return f"stage {stage} of {stages} has none of the target modules; name more of them, or use fewer stages"
     return ""
 

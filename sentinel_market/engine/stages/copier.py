@@ -55,6 +55,7 @@ class Copier:
                 loading = self._start(upcoming)
                 yield value
         finally:
+            # One more job finishes the queued writes, and raises the error of the last load, if there is one.
             self._start(loading.result).result()
 
     def to_device(self, source: Tensor) -> Tensor:
@@ -108,6 +109,7 @@ def _pop_chunks(queue: deque[_Copy]) -> Iterator[_Copy]:
     """Remove each copy from a queue, and yield it in chunks of bytes that fit a buffer."""
     while queue:
         target, source = queue.popleft()
+        # With its dimensions in this order the target is contiguous, so its chunks are views and not copies.
         memory_order = sorted(range(target.ndim), key=target.stride, reverse=True)
         flat = (tensor.permute(memory_order).contiguous().view(-1).view(torch.uint8) for tensor in (target, source))
         yield from zip(*(torch.split(tensor, PINNED_BUFFER_BYTES) for tensor in flat), strict=True)

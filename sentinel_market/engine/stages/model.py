@@ -68,7 +68,7 @@ class StageModel(nn.Module, Stage):
     """
 
     _steps_on_host = False
-    """Whether local steps keep their state on the host, so that other passes need not displace paused steps."""
+    """Whether local steps keep their state on the host. If so, `unload` need not move paused steps to the disk."""
 
     def __init__(
         self,
@@ -161,8 +161,8 @@ class StageModel(nn.Module, Stage):
         The activation of the last stage is the input of `compute_logits`.
 
         Args:
-            tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
-                Every stage needs these marks.
+            tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see
+                `corpus.sequences`). Every stage needs these marks.
             activation: fp32, shape [B, T, D], from the previous stage. The first stage gets None.
         """
         layers = get_layers(self.transformer)
@@ -241,7 +241,8 @@ class StageModel(nn.Module, Stage):
     def _defer_tied_embedding(self, config: TrainingConfig) -> AbstractContextManager[object]:
         """In local steps, leave the backward pass of a tied embedding to `_backward_deferred`.
 
-        The table's gradient then sums the head's parts of all microbatches first, as it must in a streamed stage.
+        The shared matrix then accumulates the head's gradients of all microbatches before those of the embedding.
+        A streamed stage can only add them in that order, and both kinds of stage must give the same bits.
         """
         embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
         if not config.has_local_steps or self.section.is_lora or embedding.weight is not head.weight:
@@ -268,7 +269,8 @@ class StageModel(nn.Module, Stage):
             self._backward_to_layer(batch, layer, config)
         for spec, parameter in self._trained.items():
             if spec.layer == layer and parameter.grad is not None:
-                spec._replace(offset=spec.offset - part.start).view(gradient).copy_(parameter.grad)
+                spec_in_layer = spec._replace(offset=spec.offset - part.start)
+                spec_in_layer.view(gradient).copy_(parameter.grad)
         self._clear_passes()
         return gradient
 
@@ -285,7 +287,7 @@ class StageModel(nn.Module, Stage):
         self._paused_optimizer = self._inner_optimizer
 
     def resume_local_steps(self) -> None:
-        # A restarted process has lost them. Going on from other weights would make an honest update look false.
+        # A restart loses the paused steps. Going on from other weights would make an honest update look false.
         if self._paused_optimizer is None:
             raise RuntimeError("no local steps are paused")
         self._inner_optimizer = self._paused_optimizer

@@ -70,7 +70,7 @@ class OffloadedStage(StreamedStage):
         return outputs
 
     def _backward_head(self, state: Pass, result: Tensor, gradient: Tensor) -> None:
-        """Add the head's gradient to those of the earlier microbatches at once. It is as large as the head."""
+        """Accumulate the head's gradient at once. It is as large as the head, so a pass cannot keep its own copy."""
         torch.autograd.backward(result, gradient)
         assert state.hidden.grad is not None
         state.gradients = {state.hidden: state.hidden.grad}
@@ -99,6 +99,7 @@ class OffloadedStage(StreamedStage):
         indices = self._own_layers[::-1]
         with closing(self._copier.prefetch(load, indices)) as layers:
             for index, chunks in zip(indices, layers, strict=True):
+                # The first tensor of a chunk's state is the weight.
                 with self._holding({self._trained[chunk.spec]: chunk.state[0] for chunk in chunks}):
                     for state in passes:
                         self._backward_layer(index, state, config)

@@ -90,7 +90,7 @@ class ShardedStage(StageModel):
     """A stage on one of several ranks. All ranks must run the same passes at the same time.
 
     With FSDP2 each rank has its own microbatch, and gathers a layer while it needs it. With tensor parallelism all
-    ranks have the same microbatch. Building needs no communication, and only one layer is undivided at a time.
+    ranks have the same microbatch. Building needs no communication, and loads only one whole layer at a time.
     """
 
     def __init__(self, spec: TrainSpec, stage: int, device: str, *, checkpoint_activations: bool) -> None:
@@ -123,7 +123,7 @@ class ShardedStage(StageModel):
             fully_shard(self, mesh=mesh, ignored_params=set(names))  # The root lets the layers prefetch each other.
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
-        """Return an empty tensor for a matrix that is loaded later, when its layer is divided."""
+        """Return an empty tensor for a matrix that is loaded later, when its layer is sharded."""
         if _is_sharded(name):
             return torch.empty(0, device=self.device)
         return super()._load_frozen(name, precision)

@@ -1,7 +1,7 @@
 """Layer streaming: a stage whose device holds only two of its frozen layers at a time.
 
 All microbatches of a group go through one layer before the next, and each layer's inputs wait on the host. The backward
-pass takes the layers in reverse, and computes each of them again. Each microbatch meets the same kernels as in a
+pass takes the layers in reverse, and computes each of them again. Each microbatch runs the same kernels as in a
 resident `StageModel`, and gradients are added in the same order. So streaming changes no bit, and the spec does not
 say whether a machine streams. `offloading` builds on this module to stream trained layers.
 
@@ -43,7 +43,7 @@ class Pass:
         arguments: The other arguments of each layer, such as the attention mask, by the layer's index.
         hidden: The output of the newest layer, as a leaf.
         inputs: The input of each layer, on the host, for the backward pass.
-        gradients: The gradients so far of the tensors that the backward pass has not reached yet.
+        gradients: The accumulated gradient of each tensor from which the backward pass has still to continue.
     """
 
     microbatch: Microbatch
@@ -55,7 +55,8 @@ class Pass:
 
     def shared_states(self, index: int) -> MutableMapping[str, tuple[Tensor, ...]]:
         """Return the keys and values that some layers of Gemma 4 leave for later ones."""
-        states: MutableMapping[str, tuple[Tensor, ...]] = self.arguments[index][1].get("shared_kv_states", {})
+        _, kwargs = self.arguments[index]
+        states: MutableMapping[str, tuple[Tensor, ...]] = kwargs.get("shared_kv_states", {})
         return states
 
 
@@ -137,6 +138,7 @@ class StreamedStage(StageModel):
         outputs = []
         size = self.parallel_microbatches
         with self._arithmetic(), torch.set_grad_enabled(num_targets is not None):
+            # A group must not mix microbatches with and without an output gradient.
             for _, run in groupby(microbatches, lambda microbatch: microbatch.output_gradient is None):
                 alike = list(run)
                 for start in range(0, len(alike), size):
@@ -151,9 +153,10 @@ class StreamedStage(StageModel):
         A pipeline stage gets a group first without the gradients of its outputs. The host has room for one group's
         layer inputs, so one such group is kept, and any other runs forward again.
         """
-        inputs, start_gradients = zip(*(self._prepare(microbatch, num_targets) for microbatch in group), strict=True)
+        prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
+        inputs, start_gradients = zip(*prepared, strict=True)
         runs_backward = start_gradients[0] is not None
-        keeps = num_targets is not None and not runs_backward and not self._kept
+        keeps_passes = num_targets is not None and not runs_backward and not self._kept
 
         references: Sequence[Tensor | None] = [None] * len(group)
         if config.uses_reference_model:
@@ -161,14 +164,14 @@ class StreamedStage(StageModel):
                 references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
         passes = self._pop_kept_passes(inputs) if runs_backward else []
         if not passes:
-            passes = self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
+            passes = self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps_passes)
         results = [
             self._run_head(state, reference, start_gradient, config)
             for state, reference, start_gradient in zip(passes, references, start_gradients, strict=True)
         ]
         if runs_backward:
             self._backward_layers(passes, config)
-        elif keeps:
+        elif keeps_passes:
             self._kept = passes
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
@@ -228,7 +231,9 @@ class StreamedStage(StageModel):
         def recall(index: int, hidden: Tensor, *_args: Any, **_kwargs: Any) -> Tensor:
             if index != self._own_layers[-1]:
                 return hidden
-            return reference if reference is not None and self.is_reference else state.hidden.clone()
+            if reference is not None and self.is_reference:
+                return reference
+            return state.hidden.clone()
 
         result = self._call_with(recall, partial(self._compute_result, state.microbatch, config), config)
         if start_gradient is not None:
@@ -335,6 +340,7 @@ class StreamedStage(StageModel):
 
 
 def _has_inputs(state: Pass, microbatch: Microbatch) -> bool:
+    """Return whether a pass was computed from the tokens and the activation of this microbatch, bit for bit."""
     own = state.microbatch
     if own.activation is None or microbatch.activation is None:
         return torch.equal(own.tokens, microbatch.tokens)

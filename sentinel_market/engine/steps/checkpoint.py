@@ -3,7 +3,7 @@
 The step gives the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
 since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
 
-With local steps, a large state stays on the disk: its vectors are read-only maps of files (see `utils.mapped`).
+With local steps, a large state stays on the disk: its vectors are memory-mapped and read-only (see `utils.mapped`).
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Checkpoint:
         )
 
     def extract_weights(self) -> Tensor:
-        """Return mapped weights as they are, and other weights as a copy, so that the moments can be freed."""
+        """Return a copy of the weights, unless they are memory-mapped, so that the moments can be freed."""
         return self.weights if find_file(to_buffer(self.weights)) else self.weights.clone()
 
     def clone(self) -> Checkpoint:
@@ -80,17 +80,20 @@ class Checkpoint:
         return digest_blob(*self.to_parts())
 
     def to_bytes(self) -> Blob:
-        """Return the state as a safetensors file. Only a state of local steps gets a file on the disk."""
+        """Return the state as a safetensors file. Only with local steps can the result be memory-mapped."""
         parts = self.to_parts()
-        return b"".join(parts) if len(self.second_moment) else join_blob(parts)
+        has_local_steps = len(self.second_moment) == 0
+        return join_blob(parts) if has_local_steps else b"".join(parts)
 
     def to_parts(self) -> list[Blob]:
-        """Return the consecutive parts of that file. They share their memory with a state on the host."""
+        """Return the consecutive parts of `to_bytes`. They share their memory with a state on the host."""
         return list_file_parts(vars(self) | {"step": torch.tensor(self.step)})
 
     @classmethod
     def from_bytes(cls, data: Blob, *, size: int) -> Checkpoint:
-        """Read an untrusted file for a stage whose flat vectors have `size` elements. See `load_tensors` for maps.
+        """Read an untrusted file for a stage whose flat vectors have `size` elements.
+
+        If `data` is memory-mapped, the vectors are read-only views of it.
 
         Raises:
             MalformedError: The file does not hold a state from which training can continue.
@@ -107,6 +110,7 @@ class Checkpoint:
 
 def checkpoint_file_bytes(size: int) -> int:
     """Return the size of the largest file of a stage whose flat vectors have `size` elements."""
+    # The header is followed by the step as int64, and by three fp32 vectors.
     return len(_make_header(size, size)) + 8 + 3 * 4 * size
 
 
@@ -138,7 +142,7 @@ def apply_gradient(
     state = checkpoint if in_place else checkpoint.clone()
     if not len(state.second_moment):  # A job file may name a checkpoint of local steps as its start.
         state = replace(state, second_moment=torch.zeros_like(state.weights))
-    decay_mask = model.decay_mask  # Otherwise each thread would build it in the first step.
+    decay_mask = model.decay_mask  # Fill this cached property now, or each thread would build the mask.
 
     def step_chunk(chunk: slice) -> None:
         adamw_step_(

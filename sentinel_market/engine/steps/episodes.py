@@ -75,7 +75,7 @@ def play_episodes(
         for row, turn in turns.items():
             episodes[row].append(turn)
         turns_left -= 1
-        # The episodes of a wave that has sampled all its positions end, so a turn that was cut off gets no reply.
+        # Once a wave has sampled all its positions, its episodes end. So a turn that was cut off gets no reply.
         positions_left = count_positions_left(episodes, sampling)
         live = {row: episodes[row] for row in live if positions_left[row] > 0}
         if not (live and turns_left):
@@ -103,8 +103,12 @@ class ScriptedResponder(Responder):
         return [episode[0] for episode in self.script]
 
     def reply(self, live: LiveEpisodes) -> NextParts:
-        script = self.script
-        return {row: script[row][len(parts)] for row, parts in live.items() if len(parts) < len(script[row])}
+        replies = {}
+        for row, parts in live.items():
+            scripted_parts = self.script[row]
+            if len(parts) < len(scripted_parts):
+                replies[row] = scripted_parts[len(parts)]
+        return replies
 
     def score(self, _episodes: Sequence[Episode]) -> Tensor:
         return self.scores
@@ -112,9 +116,17 @@ class ScriptedResponder(Responder):
 
 def to_score_tensor(rows: Iterable[Sequence[float | None]]) -> Tensor:
     """Return the scores of C episodes and R rewards as fp32, shape [C, R]. A skipped score becomes NaN."""
-    return torch.tensor([[math.nan if score is None else score for score in row] for row in rows], dtype=torch.float32)
+    scores = []
+    for row in rows:
+        scores.append([math.nan if score is None else score for score in row])
+    return torch.tensor(scores, dtype=torch.float32)
 
 
 def decode_episode(vocabulary: Vocabulary, episode: Episode) -> list[tuple[bool, str]]:
-    """Return each part of an episode as whether the model has sampled it, and its text. It parses nothing."""
-    return [(index % 2 == 1, vocabulary.decode(part, keep_special=True)) for index, part in enumerate(episode) if part]
+    """Return `(is_sampled, text)` for each part of an episode that is not empty. Tool calls are not parsed."""
+    decoded = []
+    for index, part in enumerate(episode):
+        if part:
+            is_sampled = index % 2 == 1
+            decoded.append((is_sampled, vocabulary.decode(part, keep_special=True)))
+    return decoded

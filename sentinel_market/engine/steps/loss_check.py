@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final
 
 import torch
@@ -41,14 +40,15 @@ def make_loss_check(
 ) -> Callable[[Tensor], float]:
     """Return a function that measures by how many nats the loss of new weights exceeds the loss of `weights`.
 
-    Half of the rows are drawn from the round's updates. A worker that is alone in a round can fit its lie to those few
-    rows. So the other half is drawn from `common_rows`, and a fall of the first half's loss does not count.
+    Half of the rows are drawn from the round's updates. A worker that is alone in a round can fit a false update to
+    those few rows. So the other half is drawn from `common_rows`, and a lower loss on the first half does not count.
 
     Args:
         updates: For each update, the number of its steps, and the reader of its rows.
     """
     half = loss_check_rows(model.section.seq_len) // 2
-    drawn = _draw(seed, half, sum(steps for steps, _ in updates) * config.batch_size)
+    num_rows = sum(steps for steps, _ in updates) * config.batch_size
+    drawn = _draw(seed, half, num_rows)
     rows = []
     start = 0
     for steps, read_row in updates:
@@ -57,16 +57,24 @@ def make_loss_check(
         start = stop
     tokens, targets = zip(*rows, strict=True)
     own_rows = Sequences(torch.stack(tokens), torch.stack(targets))
-    measure_own = partial(_measure_loss, model, config, own_rows, list(range(len(rows))))
-    measure_common = partial(_measure_loss, model, config, common_rows, _draw(f"{seed}/common", half, len(common_rows)))
-    own_before, common_before = measure_own(weights), measure_common(weights)
-    return lambda new: (max(0, measure_own(new) - own_before) + measure_common(new) - common_before) / 2
+    own_indices = list(range(len(rows)))
+    common_indices = _draw(f"{seed}/common", half, len(common_rows))
+    own_before = _measure_loss(model, config, own_rows, own_indices, weights)
+    common_before = _measure_loss(model, config, common_rows, common_indices, weights)
+
+    def measure_rise(new_weights: Tensor) -> float:
+        own_after = _measure_loss(model, config, own_rows, own_indices, new_weights)
+        common_after = _measure_loss(model, config, common_rows, common_indices, new_weights)
+        own_rise = max(0, own_after - own_before)
+        return (own_rise + common_after - common_before) / 2
+
+    return measure_rise
 
 
 def _measure_loss(
     model: Stage, config: TrainingConfig, sequences: Sequences, rows: list[int], weights: Tensor
 ) -> float:
-    """Return the mean loss of these rows in nats. NaN becomes Inf, which is below no limit."""
+    """Return the mean loss of these rows in nats. NaN becomes Inf, which exceeds every limit."""
     # A microbatch must fit in the memory that is planned for a step.
     batch = make_batch(sequences, rows, min(config.microbatch_size, config.batch_size))
     try:

@@ -1,7 +1,7 @@
 """The metrics of a training step, under the names that TRL logs.
 
 Verifiers compute them again from the signed tensors, so they must have the same bits on every machine.
-Only the names that `output.curve` lists reach the CSV file and the trackers.
+Only the names that `train.output.curve` lists reach the CSV file and the trackers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sentinel_market.engine.values.completions import Completions
 def step_metrics(update: Update, config: TrainingSection) -> dict[str, float]:
     """Return the metrics that follow from a well-formed update. Only the last pipeline stage has any.
 
-    GRPO has no `loss`, because that stays near 0 while it learns. Its rewards are named by index: `rewards/0/mean`.
+    GRPO has no `loss`, which stays near 0 as the model learns. Its rewards are named by index: `rewards/0/mean`.
     """
     if update.completions is not None and config.sampling is not None:
         return _measure_completions(update.completions, config.sampling)
@@ -38,13 +38,15 @@ def step_metrics(update: Update, config: TrainingSection) -> dict[str, float]:
 
 
 def _measure_completions(completions: Completions, sampling: SamplingSection) -> dict[str, float]:
-    rewards, size = completions.rewards(sampling), sampling.group_size
+    rewards = completions.rewards(sampling)
+    group_size = sampling.group_size
     scored = [reward for reward in rewards if reward is not None]
     samples = {"reward": scored}
     for index, scores in enumerate(completions.scores.T.tolist()):
         samples[f"rewards/{index}/mean"] = [score for score in scores if not math.isnan(score)]
-    advantages = compute_advantages(rewards, size)
-    samples["frac_reward_zero_std"] = [not any(advantages[row : row + size]) for row in range(0, len(rewards), size)]
+    advantages = compute_advantages(rewards, group_size)
+    groups = [advantages[start : start + group_size] for start in range(0, len(rewards), group_size)]
+    samples["frac_reward_zero_std"] = [not any(group) for group in groups]
     samples["completions/mean_length"] = completions.lengths().tolist()
     samples["completions/clipped_ratio"] = [ids[-1] not in sampling.stop_tokens for ids in completions.rows()]
     metrics = {name: fmean(values) for name, values in samples.items() if values}

@@ -145,6 +145,7 @@ def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
 
 
 def _output_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
-    """Return the most bytes of an output's tensors: an activation, which is no smaller than a gradient, and losses."""
-    rows, length = min(config.microbatch_size, config.batch_size), model.section.seq_len
+    """Return the most bytes of an activation and of the losses. A gradient is never larger than the activation."""
+    rows = min(config.microbatch_size, config.batch_size)
+    length = model.section.seq_len
     return boundary_bytes(config, (rows, length, model.section.dim), "forward") + 4 * rows * length

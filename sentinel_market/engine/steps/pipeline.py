@@ -60,6 +60,7 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
     failure: NonFiniteError | None = None
 
     def has_arrived(direction: Direction, group: range) -> bool:
+        """Put a group's received tensors into `microbatches`, and return whether all of them have arrived."""
         if direction == "forward" and model.is_first:
             return True
         for index in group:
@@ -140,7 +141,7 @@ def encode_output(output: MicrobatchOutput, config: TrainingConfig) -> Microbatc
 
 
 def decode_published(field: str, tensor: Tensor, shape: Shape, config: TrainingConfig) -> Tensor:
-    """Return the values of one field of a coded `MicrobatchOutput`, in fp32."""
+    """Return the values of one field of an encoded `MicrobatchOutput`, in fp32."""
     if field == "losses":
         return tensor
     return get_codec(config, "forward" if field == "activation" else "backward").decode(tensor, shape)

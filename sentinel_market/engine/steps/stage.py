@@ -1,9 +1,9 @@
 """The interface through which a step uses a pipeline stage, wherever that stage computes.
 
-`model.StageModel` implements it in this process, and a proxy may forward it to a child process.
+`stages.model.StageModel` implements it in this process, and a proxy may forward it to a child process.
 All tensors that cross it are on the CPU. The exception is a `StageModel` that gets its weights on a GPU: it returns
 the gradient there too, so that the optimizer can run on the GPU.
-Large initial weights, weights after local steps and pseudo-gradients are read-only maps of files (`utils.mapped`).
+Large initial weights, weights after local steps and pseudo-gradients are memory-mapped and read-only (`utils.mapped`).
 """
 
 from __future__ import annotations
@@ -114,8 +114,9 @@ class Stage(StageLayout, ABC):
             NonFiniteError: An output contains NaN or Inf.
         """
         outputs = self.run_microbatches(microbatches, config, num_targets)
-        if not all(is_finite(tensor) for output in outputs for tensor in present_tensors(output).values()):
-            raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
+        for output in outputs:
+            if not all(is_finite(tensor) for tensor in present_tensors(output).values()):
+                raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
         return outputs
 
     def compute_completions(
@@ -166,10 +167,14 @@ class Stage(StageLayout, ABC):
 
         An element that is too large to quantize is clamped. The merge clamps every element far more tightly.
         """
-        before, after = weights.numpy(), self.read_weights().numpy()
-        return make_vector(
-            lambda part: torch.from_numpy((before[part] - after[part]).clip(-MAX_ELEMENT, MAX_ELEMENT)), self.size
-        )
+        before = weights.numpy()
+        after = self.read_weights().numpy()
+
+        def subtract_chunk(part: slice) -> Tensor:
+            difference = before[part] - after[part]
+            return torch.from_numpy(difference.clip(-MAX_ELEMENT, MAX_ELEMENT))
+
+        return make_vector(subtract_chunk, self.size)
 
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:
@@ -215,7 +220,7 @@ class Stage(StageLayout, ABC):
 
     @abstractmethod
     def resume_local_steps(self) -> None:
-        """Return to the paused local steps, which go on with the same bits as without a pause. Fails without any."""
+        """Continue the paused local steps, with the same bits as without a pause. This fails if none are paused."""
 
     @abstractmethod
     def read_weights(self) -> Tensor:
@@ -231,7 +236,7 @@ class Stage(StageLayout, ABC):
         live: LiveEpisodes | None = None,
         limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
-        """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
+        """Run `layers.sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
 
     @abstractmethod
     def accumulated_gradient(self) -> Tensor:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from statistics import fmean
 
 import torch
@@ -105,7 +104,7 @@ def compute_update(
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
         make_responder: The source of a sampling step's replies and scores.
-        after_local_step: If it ends the update after n steps, the result has the bits of `batch.take_steps(n)`.
+        after_local_step: If it ends the update after n steps, the result is the update of `batch.take_steps(n)`.
         with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
 
     Raises:
@@ -122,12 +121,15 @@ def compute_update(
         outputs = _run_loaded(model, batch, config, link)
         gradient = model.compute_gradient(config)
         # The losses of sampled tokens follow from the rewards, so they are not published.
-        update = Update(outputs if completions is None else (), None, completions, model.grad_norm)
+        published = outputs if completions is None else ()
+        update = Update(published, gradient=None, completions=completions, grad_norm=model.grad_norm)
         quantized = quantize_gradient(gradient, config.bits)
 
-    # A gradient of 32 bits has no scales, and one of zeros has only zero scales. Anybody could compute their digests.
+    # There is no secret if anybody could compute the digest from the update. That is the case for a gradient of
+    # 32 bits, which has no scales, and for a gradient of zeros, whose scales are all zero.
     has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
-    return replace(update, gradient=quantized, secret=digest_block_sums(gradient) if has_secret else None)
+    secret = digest_block_sums(gradient) if has_secret else None
+    return replace(update, gradient=quantized, secret=secret)
 
 
 def _run_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback) -> Update:
@@ -216,13 +218,20 @@ def compute_pipeline_updates(
     stage_batches = forward_pipeline(stages, weights, batch, config=config)
 
     # Then go from the last stage to the first. Each needs the gradient that the stage after it sends back.
-    compute = partial(compute_update, config=config, make_responder=make_responder, after_local_step=after_local_step)
     updates: list[Update] = []
     for model in reversed(stages):
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        updates.insert(0, compute(model, weights[model.stage], stage_batch))
+        update = compute_update(
+            model,
+            weights[model.stage],
+            stage_batch,
+            config=config,
+            make_responder=make_responder,
+            after_local_step=after_local_step,
+        )
+        updates.insert(0, update)
     return updates
 
 
@@ -337,8 +346,9 @@ def summarize_measurements(values: Tensor, config: TrainingConfig, sources: Tens
         )
     if sources is None:
         return metrics
-    by_source = (losses.cpu()[sources == source] for source in range(int(sources.max()) + 1))
-    return replace(metrics, source_losses=tuple(map(_mean, by_source)))
+    num_sources = int(sources.max()) + 1
+    source_losses = [_mean(losses.cpu()[sources == source]) for source in range(num_sources)]
+    return replace(metrics, source_losses=tuple(source_losses))
 
 
 def _mean(values: Tensor) -> float | None:

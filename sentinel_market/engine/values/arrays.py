@@ -68,5 +68,5 @@ def iter_chunks(function: Callable[[slice], T], size: int) -> Iterator[T]:
 
 
 def make_vector(function: Callable[[slice], Tensor], size: int) -> Tensor:
-    """Return the fp32 vector whose chunks a function computes. A large one is a read-only map. Raises DiskError."""
+    """Compute an fp32 vector chunk by chunk. A large vector is memory-mapped and read-only. Raises DiskError."""
     return join_tensors(iter_chunks(function, size))

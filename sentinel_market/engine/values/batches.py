@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final
 
 import blake3
@@ -33,7 +33,7 @@ class Microbatch:
     `activation` and `output_gradient` are encoded in a step's batch, and decoded to fp32 before a `Stage` gets them.
 
     Attributes:
-        tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
+        tokens: int64, shape [B, T], where a negative id starts a packed document (see `corpus.sequences`).
         targets: int64, shape [B, T]. Positions without a loss hold `IGNORED`.
         activation: Shape [B, T, D], from the previous stage. The first stage has none.
         output_gradient: Shape [B, T, D], from the next stage. The last stage has none. If another stage lacks
@@ -53,7 +53,7 @@ class LocalSteps:
     """The rows of the n steps in one update.
 
     Attributes:
-        tokens, targets: int32, shape [n * batch_size, T], as in `data.corpus.Sequences`.
+        tokens, targets: int32, shape [n * batch_size, T], as in `corpus.sequences.Sequences`.
         position: The steps of all replicas before this round, from which the learning rate schedule goes on.
         num_steps: n.
     """
@@ -77,10 +77,12 @@ class LocalSteps:
     def learning_rates(self, config: TrainingConfig) -> list[float]:
         """Return the inner learning rate of each step."""
         ramp = min(_RAMP_STEPS, config.local_steps)
-        return [
-            config.learning_rate_at(self.position + step * config.replicas) * min(1.0, (step + 1) / ramp)
-            for step in range(self.num_steps)
-        ]
+        rates = []
+        for step in range(self.num_steps):
+            scheduled_rate = config.learning_rate_at(self.position + step * config.replicas)
+            warmup_factor = min(1.0, (step + 1) / ramp)
+            rates.append(scheduled_rate * warmup_factor)
+        return rates
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the rows and the position as tensors, by name."""
@@ -128,14 +130,16 @@ def order_rows(
 
     An epoch reads one shard after the other, and then the remaining rows. The shards and their rows are shuffled.
     """
-    rows, num_sharded = [], num_shards * shard_rows
+    rows = []
+    num_sharded = num_shards * shard_rows
     for position in positions:
         epoch, offset = divmod(position, num_rows)
-        shuffle = partial(shuffled_rows, seed, epoch)
         if offset < num_sharded:
-            row = shuffle(num_shards)[offset // shard_rows] * shard_rows + shuffle(shard_rows)[offset % shard_rows]
+            shard = shuffled_rows(seed, epoch, num_shards)[offset // shard_rows]
+            row_in_shard = shuffled_rows(seed, epoch, shard_rows)[offset % shard_rows]
+            row = shard * shard_rows + row_in_shard
         else:
-            row = num_sharded + shuffle(num_rows - num_sharded)[offset - num_sharded]
+            row = num_sharded + shuffled_rows(seed, epoch, num_rows - num_sharded)[offset - num_sharded]
         rows.append(int(row))
     return rows
 

@@ -29,7 +29,7 @@ GIVEN: Final = -1.0
 """The probability that marks a token of the environment. The model has not sampled it, so it gets no loss."""
 
 Episode = list[list[int]]
-"""The token ids of a completion in *parts*, which are given and sampled in turn: [opening, turn, reply, ..., turn].
+"""The token ids of a completion in *parts*, alternately given and sampled: [opening, turn, reply, ..., turn].
 
 The *opening* is the text of the environment's `reset` with the generation prompt. Without an environment it is empty.
 """
@@ -49,7 +49,7 @@ class Prompts:
         index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
         reward_rows: The `RewardRow` of each prompt as JSON.
         claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`).
-        seeds: The seed of each prompt's environments. A group shares it, and so its task.
+        seeds: The seed of each prompt's environments. A group shares the seed, so all its episodes get the same task.
         trainer_state: The run's progress, as rewards get it.
     """
 
@@ -117,7 +117,8 @@ class Completions:
     def episodes(self) -> list[Episode]:
         """Split each completion into its parts."""
         episodes = []
-        for tokens, is_edge in zip(self.rows(), functional.pad(self.is_sampled, (1, 1)).diff(), strict=True):
+        mask_changes = functional.pad(self.is_sampled, (1, 1)).diff()
+        for tokens, is_edge in zip(self.rows(), mask_changes, strict=True):
             edges = is_edge.nonzero().flatten().tolist()  # These are the start and the stop of each turn.
             episodes.append([tokens[start:stop] for start, stop in pairwise([0, *edges])])
         return episodes
@@ -146,7 +147,7 @@ class Completions:
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
-        # An audit would repeat such tokens, and so need a wider KV cache than the job has planned.
+        # An audit repeats the `GIVEN` tokens, so they could make it need a wider KV cache than the job has planned.
         if training.sampling.environment is None and (self.probabilities == GIVEN).any():
             raise MalformedError("a completion has tokens of an environment, and the run has none")
         last_columns = (self.tokens != PADDING).sum(dim=1, keepdim=True) - 1
@@ -166,9 +167,11 @@ def count_positions_left(episodes: Sequence[Episode], sampling: SamplingSection)
     """Return for each episode of a batch how many of `max_wave_positions` its wave has not sampled yet."""
     positions_left = []
     for start in range(0, len(episodes), sampling.wave_size):
-        lengths = [map(len, episode[1::2]) for episode in episodes[start : start + sampling.wave_size]]
-        num_sampled = sum(map(max, zip_longest(*lengths, fillvalue=0)))
-        positions_left += [sampling.max_wave_positions - num_sampled] * len(lengths)
+        wave = episodes[start : start + sampling.wave_size]
+        turn_lengths = [map(len, episode[1::2]) for episode in wave]
+        # In each turn, the wave samples as many positions as its longest row.
+        num_sampled = sum(max(lengths) for lengths in zip_longest(*turn_lengths, fillvalue=0))
+        positions_left += [sampling.max_wave_positions - num_sampled] * len(wave)
     return positions_left
 
 
@@ -180,7 +183,8 @@ def repeat_each(items: Iterable[T], count: int) -> list[T]:
 def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING, *, length: int = 0) -> Tensor:
     """Right-pad rows of token ids to a length, by default that of the longest: int32, shape [n, T]."""
     length = length or max(map(len, rows))
-    return torch.tensor([[*row, *[value] * (length - len(row))] for row in rows], dtype=torch.int32)
+    padded = [list(row) + [value] * (length - len(row)) for row in rows]
+    return torch.tensor(padded, dtype=torch.int32)
 
 
 def unpad_rows(tokens: Tensor) -> list[list[int]]:

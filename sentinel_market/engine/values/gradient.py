@@ -45,7 +45,8 @@ def present_tensors(item: Microbatch | MicrobatchOutput) -> dict[str, Tensor]:
 def gradient_norm(gradient: Tensor) -> float:
     """Return the L2 norm of a gradient (fp32, shape [N]). It has the same bits on every machine."""
     chunks = map_chunks(lambda part: squared_block_norms(gradient[part]), len(gradient), on_host=gradient.is_cpu)
-    return math.sqrt(_sum_exactly(torch.cat([torch.as_tensor(chunk) for chunk in chunks])))
+    squared_norms = torch.cat([torch.as_tensor(chunk) for chunk in chunks])
+    return math.sqrt(_sum_exactly(squared_norms))
 
 
 def _sum_exactly(terms: Tensor) -> float:

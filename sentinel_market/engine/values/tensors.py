@@ -22,7 +22,7 @@ from sentinel_market.utils.errors import MalformedError, SentinelError
 from sentinel_market.utils.mapped import Blob, join_blob
 
 _HEADER_BYTES_PER_TENSOR = 256
-# A file has its tensors in this order of types, and then by name. So each tensor is aligned to its elements.
+# A file has its tensors in this order of types, and then by name. So each tensor is aligned to its element size.
 _DTYPES = {
     "I64": torch.int64,
     "F64": torch.float64,
@@ -53,21 +53,22 @@ def save_tensors(tensors: Mapping[str, Tensor]) -> Blob:
 
 
 def list_file_parts(tensors: Mapping[str, Tensor]) -> list[Blob]:
-    """Return the consecutive parts of that file: its header, and then the tensors, without copying them."""
+    """Return the consecutive parts of a safetensors file: its header, and then the tensors, without copying them."""
     header, names = make_header(tensors)
     return [header, *(to_buffer(tensors[name]) for name in names)]
 
 
 def make_header(tensors: Mapping[str, Tensor]) -> tuple[bytes, list[str]]:
     """Return a file's header, and the names in the order of the file. The tensors may be on the meta device."""
-    entries, start = {}, 0
+    entries = {}
+    start = 0
     for code, dtype in _DTYPES.items():
         for name in sorted(name for name in tensors if tensors[name].dtype == dtype):
             stop = start + tensors[name].nbytes
             entries[name] = {"dtype": code, "shape": tensors[name].shape, "data_offsets": [start, stop]}
             start = stop
     assert len(entries) == len(tensors)
-    # The header is its length in 8 bytes, and JSON that spaces pad to a multiple of 8 bytes.
+    # The header is its length in 8 bytes, and then JSON, padded with spaces to a multiple of 8 bytes.
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text, list(entries)
@@ -93,7 +94,7 @@ def file_limit(max_tensors: int, max_payload_bytes: int) -> int:
 def load_tensors(data: Blob, *, max_tensors: int, max_payload_bytes: int) -> dict[str, Tensor]:
     """Read an untrusted safetensors file, which must be laid out as `save_tensors` does it.
 
-    Time and memory are linear in the two limits. The tensors of a mapped file are read-only views of the map.
+    Time and memory are linear in the two limits. The tensors of a memory-mapped file are read-only views of it.
 
     Raises:
         MalformedError: The file is too large or damaged.
@@ -103,17 +104,18 @@ def load_tensors(data: Blob, *, max_tensors: int, max_payload_bytes: int) -> dic
         raise MalformedError(f"a file of {len(data):,} bytes is larger than the spec allows, or has too long a header")
     try:
         entries = json.loads(bytes(data[8 : 8 + header_bytes]))
-        forms = {
-            name: torch.empty(entry["shape"], dtype=_DTYPES[entry["dtype"]], device="meta")
-            for name, entry in entries.items()
-        }
-        header, names = make_header(forms)
+        meta_tensors = {}
+        for name, entry in entries.items():
+            meta_tensors[name] = torch.empty(entry["shape"], dtype=_DTYPES[entry["dtype"]], device="meta")
+        # Accept only the exact header that `save_tensors` writes for these shapes and types.
+        header, names = make_header(meta_tensors)
         if data[: len(header)] == header:
             # The split fails unless the tensors fill the rest of the file.
-            parts = torch.split(from_buffer(data)[len(header) :], [forms[name].nbytes for name in names])
-            return {
-                name: part.view(forms[name].dtype).view_as(forms[name]) for name, part in zip(names, parts, strict=True)
-            }
+            parts = torch.split(from_buffer(data)[len(header) :], [meta_tensors[name].nbytes for name in names])
+            tensors = {}
+            for name, part in zip(names, parts, strict=True):
+                tensors[name] = part.view(meta_tensors[name].dtype).view_as(meta_tensors[name])
+            return tensors
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError, RuntimeError):
         pass  # The error's message could repeat untrusted text from the file.
     raise MalformedError("the bytes are not a safetensors file")

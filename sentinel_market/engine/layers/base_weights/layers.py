@@ -36,9 +36,9 @@ SCALES_SUFFIX: Final = "_scales"
 _CENTER_SAMPLES: Final = 1024
 _HEAD_ROWS_ON_MAC: Final = 16_384
 _ROUNDINGS: Final = "_roundings"
-"""The attribute in which a layer of the portable class has the `_Rounding` of each of its matrices."""
+"""In the portable class, this attribute of a layer maps each of its matrices to a `_Rounding`."""
 _CODES: Final = "_stored_codes"
-"""The same for `_Rounding.codes`. The attribute exists only within `store_codes`."""
+"""This attribute maps each matrix to its `_Rounding.codes`. It exists only within `store_codes`."""
 
 
 def decode_on_use(model: nn.Module) -> None:
@@ -60,14 +60,16 @@ def use_exact_products(model: Any) -> None:
 
 @contextmanager
 def store_codes(model: nn.Module) -> Iterator[None]:
-    """Round each matrix of the portable class only once in this block, which must not train. No bit changes."""
+    """Cache the rounded matrices of the portable class. The weights must not change in this block. No bit changes."""
     with ExitStack() as restore:
         for layer in model.modules():
             setattr(layer, _CODES, defaultdict(dict))
             restore.callback(delattr, layer, _CODES)
-            # Only trained layers, such as adapters, still have their own `forward`. A single term is never rounded.
+            # This selects trained layers, such as adapters, because `forward` is replaced already in frozen ones.
+            # A layer with one input feature is left alone, because `products.matmul` does not round such a product.
             if type(layer) is nn.Linear and "forward" not in vars(layer) and layer.in_features > 1:
-                weight, rounding = layer.weight.detach(), _Rounding(is_centered=False, codes={})
+                weight = layer.weight.detach()
+                rounding = _Rounding(is_centered=False, codes={})
                 layer.forward = partial(_linear, weight=weight, scales=None, bias=layer.bias, rounding=rounding)  # type: ignore[method-assign]
                 restore.callback(delattr, layer, "forward")
         yield
@@ -123,9 +125,11 @@ def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
 
 def _get_rounding(layer: Any, key: object) -> _Rounding | None:
     roundings: dict[object, _Rounding] | None = vars(layer).get(_ROUNDINGS)
-    if roundings is not None and _CODES in vars(layer):
+    if roundings is None:
+        return None
+    if _CODES in vars(layer):
         return replace(roundings[key], codes=vars(layer)[_CODES][key])
-    return None if roundings is None else roundings[key]
+    return roundings[key]
 
 
 def _linear(

@@ -25,7 +25,7 @@ def scale_names(model: ModelSection, names: Iterable[str]) -> list[str]:
 def load_frozen(model: ModelSection, name: str, *, device: torch.device, precision: Precision) -> Tensor:
     """Return a frozen parameter of the meta model, or one of `scale_names`, in the type in which `device` holds it.
 
-    The tensor is on the CPU, and a matrix that keeps its type stays in the file that all processes map. With bf16, a
+    The tensor is on the CPU, and a matrix that keeps its type stays memory-mapped from the store. With bf16, a
     GPU holds the linear layers and the experts in that type, unless they have 4 bits. All other weights become fp32.
 
     Raises:

@@ -18,7 +18,7 @@ from sentinel_market.engine.values.batches import Microbatch
 
 
 class LanguageModel(Protocol):
-    """The part of the last `model.StageModel` that a loss function may use. That class documents the shapes."""
+    """The part of `stages.model.StageModel` that a loss function may use. That class documents the shapes."""
 
     section: ModelSection
     device: torch.device

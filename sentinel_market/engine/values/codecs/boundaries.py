@@ -126,9 +126,11 @@ class BlockCodec(BoundaryCodec):
         integers = np.empty(blocks.shape, dtype=np.int8)
         for start in range(0, len(blocks), _CHUNK_BLOCKS):
             rows = slice(start, start + _CHUNK_BLOCKS)
+            # Round each block to fixed point, so that its rotation is exact.
             peaks = _row_peaks(blocks[rows])
             units = np.where(peaks < _MIN_BLOCK, np.float32(1), peaks / np.float32(_FIXED_POINT))
             rotated = np.rint(blocks[rows] / units[:, None]) @ _HADAMARD
+            # Quantize the rotated block. Its scale also undoes the factor of 64 that the two rotations give.
             steps = _row_peaks(rotated) / np.float32(max_code(self.bits))
             rotated /= np.where(steps == 0, np.float32(1), steps)[:, None]
             integers[rows] = np.rint(rotated, out=rotated)
@@ -164,8 +166,10 @@ class CentredCodec(BlockCodec):
         peaks = _row_peaks(tokens)
         order = np.argsort(peaks, kind="stable")
         sequences, length, width = tensor.shape
-        outliers = np.sort(order[-count_outliers((sequences, length, width)) :]).astype("<u4")
-        is_usual = peaks <= _OUTLIER_FACTOR * peaks[order[len(order) // 2]]
+        num_outliers = count_outliers((sequences, length, width))
+        outliers = np.sort(order[-num_outliers:]).astype("<u4")
+        median_peak = peaks[order[len(order) // 2]]
+        is_usual = peaks <= _OUTLIER_FACTOR * median_peak
 
         # The statistics are rounded before they are used, so that the receiver can undo them.
         mean = _from_bf16(_to_bf16(_mean_of_rows(tokens[is_usual])))
@@ -200,7 +204,9 @@ def get_codec(training: TrainingSection, direction: Direction) -> BoundaryCodec:
     """Return the run's codec of activations (forward), or of their gradients."""
     if training.activation_bits is None:
         return FloatCodec(DTYPES[training.precision])
-    return (CentredCodec if direction == "forward" else BlockCodec)(training.activation_bits)
+    if direction == "forward":
+        return CentredCodec(training.activation_bits)
+    return BlockCodec(training.activation_bits)
 
 
 def _token_rows(tensor: Tensor) -> Floats:
@@ -245,6 +251,7 @@ def _require_in_range(numbers: Floats) -> None:
 def _to_bf16(numbers: Floats) -> Bytes:
     """Round to the nearest bf16, and return its bytes. Raises NonFiniteError if a number is out of range."""
     _require_in_range(numbers)
+    # bf16 is the upper half of fp32. Adding 0x8000 before the shift rounds to the nearest value.
     return ((numbers.ravel().view(np.uint32) + 0x8000) >> 16).astype("<u2").view(np.uint8)
 
 

@@ -83,7 +83,7 @@ class QuantizedGradient:
         return torch.from_numpy(codes * self.scales.numpy().take(elements // BLOCK_SIZE))
 
     def is_zero(self) -> bool:
-        """Return whether all elements are zero. With 32 bits, one whose square underflows counts as zero."""
+        """Return whether all elements are zero. With 32 bits, an element whose square underflows counts as zero."""
         return self.norm == 0
 
     def to(self, device: str) -> QuantizedGradient:
@@ -95,9 +95,9 @@ class QuantizedGradient:
         return self._map(partial(torch.empty_like, device=device))
 
     def _map(self, function: Callable[[Tensor], Tensor]) -> QuantizedGradient:
-        return QuantizedGradient(
-            self.bits, function(self.codes), None if self.scales is None else function(self.scales)
-        )
+        codes = function(self.codes)
+        scales = None if self.scales is None else function(self.scales)
+        return QuantizedGradient(self.bits, codes, scales)
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that are sent. Below 32 bits, the codes have the shape [N * bits / 8]."""
@@ -111,7 +111,8 @@ class QuantizedGradient:
         if isinstance(packed, Tensor):
             unsigned = [(packed >> shift) & (2**self.bits - 1) for shift in range(0, 8, self.bits)]
             return torch.stack(unsigned, dim=2).flatten(1).float() - max_code(self.bits)
-        if self.bits == 8:  # With one code in a byte, this is faster than the table. The difference wraps around.
+        if self.bits == 8:
+            # This is faster than the table. The uint8 difference wraps around, which gives the signed code as int8.
             return (packed - max_code(self.bits)).view(np.int8).astype(np.float32)
         # Every byte is a valid index, and "clip" is the fastest mode.
         return _lookup_table(self.bits).take(packed, axis=0, mode="clip").reshape(-1, BLOCK_SIZE)
@@ -123,7 +124,8 @@ class QuantizedGradient:
         codes = self._unpack(rows)
         # These sums are integers below 2^24, so they are exact in any order.
         squares = np.vecdot(codes, codes)
-        return math.fsum((squares * np.square(self.scales.numpy()[rows, 0], dtype=np.float64)).tolist())
+        squared_scales = np.square(self.scales.numpy()[rows, 0], dtype=np.float64)
+        return math.fsum((squares * squared_scales).tolist())
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], *, size: int, bits: int) -> QuantizedGradient:
@@ -176,7 +178,12 @@ def digest_block_sums(gradient: Tensor) -> bytes:
     long stretches of memory, which is nearly three times as fast.
     """
     values = as_array(gradient.cpu())
-    sums = np.concatenate(map_chunks(lambda part: _sum_blocks(values[part].reshape(BLOCK_SIZE, -1).T), len(values)))
+
+    def sum_chunk(part: slice) -> Array:
+        blocks = values[part].reshape(BLOCK_SIZE, -1).T
+        return _sum_blocks(blocks)
+
+    sums = np.concatenate(map_chunks(sum_chunk, len(values)))
     # Quantization ignores the sign of a zero and subnormal numbers, so the digest must not depend on them either.
     sums[abs(sums) < _MIN_SCALE] = 0
     return blake3.blake3(sums.tobytes()).digest()
@@ -211,7 +218,8 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
         return QuantizedGradient(bits, blocks, None)
     codes = blocks.new_zeros(len(blocks), BLOCK_SIZE * bits // 8, dtype=torch.uint8)
     scales = blocks.new_empty(len(blocks), 1)
-    codes_per_byte, largest = 8 // bits, max_code(bits)
+    codes_per_byte = 8 // bits
+    largest = max_code(bits)
     library: Any = np if gradient.is_cpu else torch
 
     def quantize_chunk(part: slice) -> None:
@@ -240,7 +248,7 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
 def quantize_chunks(read: Callable[[slice], Tensor], size: int, bits: int) -> QuantizedGradient:
     """Like `quantize_gradient` on the host, for a vector of which `read` returns one chunk at a time.
 
-    Large codes are the read-only map of a file. Raises NonFiniteError or DiskError.
+    Large codes are memory-mapped and read-only. Raises NonFiniteError or DiskError.
     """
     scales = torch.empty(size // BLOCK_SIZE, 1)
 
@@ -251,8 +259,6 @@ def quantize_chunks(read: Callable[[slice], Tensor], size: int, bits: int) -> Qu
         return chunk.codes
 
     codes = join_tensors(iter_chunks(quantize_chunk, size), torch.uint8).view(len(scales), -1)
-    return (
-        QuantizedGradient(bits, codes.view(torch.float32), None)
-        if bits == 32
-        else QuantizedGradient(bits, codes, scales)
-    )
+    if bits == 32:
+        return QuantizedGradient(bits, codes.view(torch.float32), None)
+    return QuantizedGradient(bits, codes, scales)
