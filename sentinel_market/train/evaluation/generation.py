@@ -259,6 +259,8 @@ class TextGenerator:
                 waves.append((batch[start : start + sampling.wave_size], sampling))
 
         model = self._load_model()
+        if is_cpu(self.device):
+            self._upcast_if_room(model, longest=max(lengths, default=0) + max_tokens)
         answers: dict[int, Completion] = {}
         for indices, sampling in waves:
             wave = [prompts[index] for index in indices]
@@ -397,4 +399,25 @@ class TextGenerator:
         section = replace(self.model, seq_len=memory.PREFILL_TOKENS)  # The decoder prefills one microbatch at a time.
         model = StageModel(section, device=self.device, precision=self.precision)
         model.load_weights(self.weights)
+        if is_cpu(self.device) and self.model.is_lora:
+            _remove_zero_adapters(model)
         return model
+
+    def _upcast_if_room(self, model: StageModel, *, longest: int) -> None:
+        """Copy frozen 16-bit matrices to fp32 if there is ample memory. Otherwise each token converts them again."""
+        matrices = [weight for weight in model.parameters() if weight.dtype in (torch.bfloat16, torch.float16)]
+        copy_bytes = 4 * sum(matrix.numel() for matrix in matrices)
+        section = replace(self.model, seq_len=min(longest, self.max_length))
+        needed = memory.generation_bytes(section, rows=max(_WAVE_SIZES), precision="fp32", device_type="cpu")
+        if needed + copy_bytes <= free_memory():
+            for matrix in matrices:
+                matrix.data = matrix.data.float()
+
+
+def _remove_zero_adapters(model: StageModel) -> None:
+    """Remove the LoRA layers that add only zeros. A base model is loaded with such an untrained adapter."""
+    from peft.tuners.lora import Linear
+
+    for name, layer in list(model.transformer.named_modules()):
+        if isinstance(layer, Linear) and not layer.get_parameter("lora_B.default.weight").any():
+            model.transformer.set_submodule(name, layer.get_base_layer())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -18,6 +19,7 @@ from sentinel_market.train.evaluation import generation
 from sentinel_market.train.evaluation.generation import GenerationPlan, TextGenerator, plan_batches, plan_generation
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
+from testbed.models import load_test_model, write_model
 
 
 def test_a_long_prompt_does_not_pad_the_short_ones() -> None:
@@ -95,3 +97,20 @@ def test_a_model_that_overflows_gives_no_answer(lora: ModelSection) -> None:
 def test_a_bad_temperature_is_not_blamed_on_the_model(lora: ModelSection, temperature: float) -> None:
     with pytest.raises(ConfigError, match="give 0, or at least"):
         make_generator(lora).generate([[9]], 1, temperature)
+
+
+@pytest.mark.slow
+def test_a_base_is_upcast_only_if_there_is_room_and_answers_alike(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    section = load_test_model(write_model(tmp_path, dtype=torch.bfloat16))
+    tight = plan_generation(section, [2], 6, device="cpu", precision="fp32").device_bytes - PROGRAM_BYTES
+    answers = []
+    for free_bytes, dtype in ((10**10, torch.float32), (tight, torch.bfloat16)):
+        monkeypatch.setattr(generation, "free_memory", lambda size=free_bytes: size)
+        with patch.object(StageModel, "sample", autospec=True, side_effect=StageModel.sample) as sample:
+            answers.append(make_generator(section).generate([[9, 8]], 6))
+        transformer = sample.call_args.args[0].transformer
+        assert transformer.lm_head.weight.dtype == dtype
+        assert not any("lora" in name for name, _ in transformer.named_parameters())
+    assert answers[0] == answers[1]
