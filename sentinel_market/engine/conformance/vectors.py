@@ -319,13 +319,16 @@ _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
 @contextmanager
 def temporary_store() -> Iterator[None]:
     """Keep the base models of `StepCase` out of the user's store. This holds for the whole process."""
-    own_cache = os.environ.get("XDG_CACHE_HOME", "")
+    own_cache = os.environ.get("XDG_CACHE_HOME")
     with tempfile.TemporaryDirectory() as cache:
         os.environ["XDG_CACHE_HOME"] = cache
         try:
             yield
         finally:
-            os.environ["XDG_CACHE_HOME"] = own_cache
+            if own_cache is None:
+                del os.environ["XDG_CACHE_HOME"]
+            else:
+                os.environ["XDG_CACHE_HOME"] = own_cache
 
 
 def load_vectors() -> dict[str, Any]:
