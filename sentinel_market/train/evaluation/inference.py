@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from statistics import fmean
-from typing import Any, Final
+from typing import Any
 
 from sentinel_market.engine.config.fields import require_names, validate_values
 from sentinel_market.engine.config.metrics import average_metrics
@@ -45,12 +45,10 @@ from sentinel_market.train.output.record import RECORD_FILE, RunSources, read_re
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion
-from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import escape_controls, format_count, shorten
 
-_TERMINAL: Final = Terminal(use_stderr=True)
 _GroupScores = list[dict[str, float]]
 """For each answer to one row, its scores by name."""
 
@@ -190,7 +188,7 @@ class _Rows:
             yield row
 
     def _read_with_progress(self) -> Iterator[EncodedRow]:
-        progress = ProgressCounter("rows read", None, _TERMINAL.print)
+        progress = ProgressCounter("rows read", None)
         for row in self._rows:
             yield row
             progress.advance()
@@ -223,7 +221,7 @@ def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions)
                 yield from group.documents
 
     token_bytes = count_token_bytes(generator.tokenizer)
-    progress = ProgressCounter("tokens", options.tokens, _TERMINAL.print)
+    progress = ProgressCounter("tokens", options.tokens)
     total_loss = text_loss = 0.0
     tokens = text_bytes = 0
     with closing(rows.read()) as stream:
@@ -271,7 +269,7 @@ def _evaluate_pairs(generator: TextGenerator, rows: _Rows, options: TrainOptions
         raise ConfigError(f"every pair has a side of over {seq_len} tokens; raise --seq-len, or shorten the pairs")
 
     record = read_record(folder) if (folder / RECORD_FILE).exists() else None
-    metrics, note = measure_pairs(generator, record, pairs, terminal=_TERMINAL)
+    metrics, note = measure_pairs(generator, record, pairs)
     scored_rows = dict.fromkeys(metrics, len(pairs))
     loss = metrics.pop("loss", None)
     notes = [*rows.list_notes(), note]
@@ -383,7 +381,7 @@ def _answer_and_score(
 ) -> tuple[list[_GroupScores], list[str]]:
     """Answer each sample `group_size` times. Return the scores of each, and notes on cut-off and unscored answers."""
     num_answers = group_size * len(samples)
-    progress = ProgressCounter("answers", num_answers, _TERMINAL.print)
+    progress = ProgressCounter("answers", num_answers)
     groups: list[_GroupScores] = [[] for _ in samples]
     num_cut_off = 0
     num_scored: Counter[str] = Counter()

@@ -13,9 +13,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.objectives import resolve_beta
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.initialization import make_initial_weights
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.objectives.dpo import summarize_rewards
 from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.loading.sources import DataFile
@@ -28,8 +30,6 @@ from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.adapter import read_adapter
 from sentinel_market.train.output.record import RunRecord
 from sentinel_market.train.output.weights import flatten_tensors
-from sentinel_market.train.planning.adapter import make_start_blobs
-from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
@@ -68,7 +68,7 @@ def _fail_on_read(error: ConfigError) -> Iterator[Row]:
 
 
 def measure_pairs(
-    generator: TextGenerator, record: RunRecord | None, pairs: Sequence[DocumentGroup], *, terminal: Terminal
+    generator: TextGenerator, record: RunRecord | None, pairs: Sequence[DocumentGroup]
 ) -> tuple[dict[str, float], str]:
     """Return the metrics under TRL's names, and a sentence about the reference model.
 
@@ -78,7 +78,7 @@ def measure_pairs(
         ConfigError: The adapter from which a DPO run started is missing, or has changed.
     """
     if record is None or not record.model.is_pretrained:
-        progress = ProgressCounter("answers", 2 * len(pairs), terminal.print)
+        progress = ProgressCounter("answers", 2 * len(pairs))
         log_probabilities = _compute_log_probabilities(generator, pairs, progress)
         return _name_means(log_probabilities), "Only a fine-tuned result has a reference model, and so rewards."
 
@@ -88,7 +88,7 @@ def measure_pairs(
     reference_weights, reference_name = _load_reference(record)
     reference = replace(generator, model=record.model, weights=reference_weights)
 
-    progress = ProgressCounter("answers", 4 * len(pairs), terminal.print)
+    progress = ProgressCounter("answers", 4 * len(pairs))
     log_probabilities = _compute_log_probabilities(generator, pairs, progress)
     rewards = beta * (log_probabilities - _compute_log_probabilities(reference, pairs, progress))
     margins = rewards[:, 0] - rewards[:, 1]
@@ -117,7 +117,7 @@ def _load_reference(record: RunRecord) -> tuple[Tensor, str]:
         raise ConfigError(f"the reference model, {name}, is not on this machine; {way_out}") from None
     # Only a run's first part started from the adapter itself, and so knows its digest.
     if not spec.start.steps:
-        manifest = make_start_blobs(spec, adapter)[-1]
+        manifest = with_manifest([Checkpoint.from_weights(weights).to_bytes()])[-1]
         if digest_blob(manifest) != spec.start.checkpoint:
             raise ConfigError(f"the reference model, {name}, has changed since the run; {way_out}")
     return weights, name

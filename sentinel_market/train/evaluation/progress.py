@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
+
+import click
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
 from sentinel_market.engine.config.spec import TrainSpec
@@ -132,6 +135,11 @@ def _describe_value(measured: TrainProgress | ValidationPoint) -> str:
     return f"{'loss' if measured.reward is None else 'reward'} {measured.value:.3f}"
 
 
+def _print_to_stderr(line: str) -> None:
+    with suppress(OSError):  # A closed pipe must not end the evaluation.
+        click.echo(line, err=True)
+
+
 class ProgressCounter:
     """Prints a line such as "400/1,319 answers" after each tenth of a large evaluation, and after 30 silent seconds.
 
@@ -139,7 +147,7 @@ class ProgressCounter:
         total: The number of items, or None for a stream.
     """
 
-    def __init__(self, unit: str, total: int | None, announce: Callable[[str], None]) -> None:
+    def __init__(self, unit: str, total: int | None, announce: Callable[[str], None] = _print_to_stderr) -> None:
         self._unit = unit
         self._total = total
         self._announce = announce
