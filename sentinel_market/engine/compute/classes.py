@@ -37,7 +37,7 @@ VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
 """The known digests of `conformance.vectors`."""
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")
 _OMP_PAUSE_SOFT: Final = 1
-_SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
+_SELF_TUNING_PACKAGES: Final[tuple[str, ...]] = ("fla", "causal_conv1d")
 """For recurrent layers, transformers would use these packages' autotuned kernels, so their import is blocked."""
 
 
