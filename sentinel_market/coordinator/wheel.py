@@ -108,7 +108,7 @@ def _format_record(files: Mapping[str, bytes]) -> str:
 
 
 def _archive(files: Mapping[str, bytes]) -> bytes:
-    """Return a zip file with fixed dates and modes. It is not compressed, because builds of zlib give other bytes."""
+    """Return a zip file with fixed dates and modes. It is not compressed, because zlib's output varies by build."""
     stream = io.BytesIO()
     with zipfile.ZipFile(stream, "w") as archive:
         for name, content in files.items():

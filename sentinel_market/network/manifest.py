@@ -68,8 +68,9 @@ class Manifest:
         contact_seconds: Verifiers drop a worker that has been out of contact for this long.
         gas_price: The value of a million gas, in base units. Verifiers accept only jobs that pay for their records.
         storage_price: The coordinator's price per gigabyte and day, in base units.
-        slashing_classes: The ids of the compute classes in which the operator has enabled slashing. A GPU's native
-            class must be listed to slash. So must the portable class, unless the currency is a test token.
+        slashing_classes: The ids of the compute classes in which the operator has enabled slashing. Workers in a
+            GPU's native class are slashed only if it is listed. With real money, that also holds for the portable
+            class.
         test_token: Whether the currency is the test token, which anybody can mint.
         faucet: Whether the coordinator gives away test funds and gas.
         store_url: The public endpoint of the coordinator's S3 store. Members follow redirects to no other server.

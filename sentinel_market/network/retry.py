@@ -28,9 +28,12 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _RETRY_SECONDS: Final = 2.0
 _FIRST_CONTACT_SECONDS: Final = 120
-"""A first contact gives up after this time, because its address may be wrong."""
+"""A program that has never reached its network gives up after this time, because the address may be wrong."""
 _MAX_COUNTED_SECONDS: Final = 30
-"""The most that one attempt counts toward that time. A longer one may have measured a device or waited at a prompt."""
+"""One attempt counts at most this much toward `_FIRST_CONTACT_SECONDS`.
+
+A longer attempt may have spent its time on measuring a device or waiting at a prompt, and not on the outage.
+"""
 _FIRST_PAUSES: Final = {JobLossError: 3600, JobUnavailableError: 60, ProcessFailedError: 300}
 """The seconds for which a job is skipped after each kind of transient error. The first match counts."""
 _MAX_DOUBLINGS: Final = 4
@@ -68,8 +71,9 @@ def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = 
     """Return the result of an action that is safe to repeat. While the coordinator or the chain is down, warn and wait.
 
     Args:
-        has_joined: Tells whether the program has worked on this network before. It then waits without a limit, and
-            also for its disk. Otherwise the error is raised after two minutes, or later if attempts are slow.
+        has_joined: Tells whether the program has worked on this network before. If so, outages and disk errors are
+            retried forever. Otherwise a disk error is raised at once, and an outage after two minutes, or later if
+            attempts are slow.
     """
     warnings = WarningLog(log)
     outage_seconds = 0.0

@@ -27,19 +27,23 @@ class BlockClock:
         self._now = now
         self._wall_time = wall_time
         self.contact_seconds = network.contact_seconds
-        self._usual_seconds = max(network.contact_seconds, _MISSED_POLLS * network.poll_seconds)
+        self._max_gap_seconds = max(network.contact_seconds, _MISSED_POLLS * network.poll_seconds)
         self._block_time = 0
         self._seen_at = now()
 
-    def measure_halt(self, block_time: int) -> int:
-        """Return the seconds since the newest block, whose timestamp is `block_time`, or 0 if the gap is normal."""
+    def note_block(self, block_time: int) -> None:
+        """Restart the timer if `block_time`, the timestamp of the newest block, has changed."""
         if block_time != self._block_time:
             is_first_block = self._block_time == 0
             age = max(0, self._wall_time() - block_time) if is_first_block else 0
             self._seen_at = self._now() - age
             self._block_time = block_time
+
+    def measure_halt(self, block_time: int) -> int:
+        """Return the seconds since the newest block, whose timestamp is `block_time`, or 0 if the gap is normal."""
+        self.note_block(block_time)
         seconds = int(self._now() - self._seen_at)
-        return seconds if seconds > self._usual_seconds else 0
+        return seconds if seconds > self._max_gap_seconds else 0
 
 
 class StallWatch:

@@ -34,7 +34,7 @@ _METRICS_COST: Final = 100
 
 _METRICS_CHAIN_SECONDS: Final = 3
 _MAX_FAUCET_REQUEST_BYTES: Final = 1024
-# The health check looks up this id. Nothing has it, but the lookup fails if the storage is down.
+# The health check looks up this id. No blob has it, but the lookup fails if the storage is down.
 _ABSENT_DIGEST: Final = "0" * 64
 
 
@@ -93,7 +93,7 @@ async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, conte
     # If the database or the chain is down, the operator still needs the other metrics.
     with contextlib.suppress(SQLAlchemyError, ChainUnavailableError, TimeoutError):
         gateway.metrics.stalled_jobs.set(await asyncio.to_thread(coordinator.stalls.count))
-        # A node that is down would outlast the scrape's timeout.
+        # Limit the wait, or an RPC node that is down would make the whole scrape time out.
         listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)
         for role in ("worker", "verifier"):
             gateway.metrics.listings.labels(role).set(sum(listing.role == role for listing in listings))

@@ -23,7 +23,7 @@ class ListingRepository:
 
     def __init__(self, engine: DatabaseEngine) -> None:
         self._engine = engine
-        # Every machine runs this once a minute, and building it costs more than running it.
+        # Every machine renews its listing once a minute. Building the statement costs more than running it.
         insert = engine.build_insert(LISTINGS)
         new = insert.excluded
         has_expired = LISTINGS.c.expires_at <= new.expires_at - LISTING_SECONDS
@@ -54,7 +54,10 @@ class ListingRepository:
         return [(Listing.model_validate_json(text), expires_at) for text, expires_at in rows]
 
     def list_current(self, *, now: int, limit: int, verifiers: Collection[str]) -> list[Listing]:
-        """Return the current listings of these verifiers, and then of workers, oldest first. Delete very old ones."""
+        """Return the current listings of these verifiers, and then of all workers, oldest first.
+
+        This also deletes the listings that expired more than `_KEEP_SECONDS` ago.
+        """
         is_worker = LISTINGS.c.role == "worker"
         query = (
             select(LISTINGS.c.text)

@@ -32,7 +32,7 @@ from sentinel_market.protocol.messages import (
 )
 
 _JSON_OVERHEAD_BYTES: Final = 256
-"""An upper bound on a page's JSON besides the texts: once for its own fields, and once for each signature."""
+"""An upper bound on the JSON around the messages' texts. It is counted once per page, and once per message."""
 
 # These statements run in every training step. They are built once, because building costs more than running them.
 _IS_IN_JOB: Final = MESSAGES.c.job == bindparam("job")
@@ -84,7 +84,7 @@ class MessageRepository(Repository):
     def append(
         self, signed: Signed[Message], author: Party, limits: StorageLimits, *, topic: str, expires: bool = False
     ) -> NewMessage:
-        """Append a message to its job's feed, unless it is there.
+        """Append a message to its job's feed, unless the feed already has it.
 
         Raises:
             StorageLimitError: The author's quota is exhausted.
@@ -187,7 +187,7 @@ class MessageRepository(Repository):
         return self._release(job_id, [(MESSAGES.c.kind == "update") & (MESSAGES.c.cursor < steps)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
-        """Like `release_expired`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
+        """Like `release_expired`, for the checkpoint manifests before this step, except those in `kept`."""
         is_older = (MESSAGES.c.kind == "vote") & (MESSAGES.c.cursor < steps)
         return self._release(job_id, [is_older & MESSAGES.c.blob.not_in(kept)])
 

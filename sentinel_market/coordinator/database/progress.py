@@ -62,7 +62,7 @@ class ProgressRepository(Repository):
     def list_merged_curve(
         self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
     ) -> list[tuple[int, float]]:
-        """Return a point for each of a swarm's rounds: the steps after it, and the mean of the updates that it pays."""
+        """Return a point per round of a swarm: the job's steps so far, and the mean `metric` of the paid updates."""
         digests: list[str] = []
         for entry in rounds:
             digests += [work.newest_update for work in entry.work]
@@ -134,7 +134,7 @@ class ProgressRepository(Repository):
         return dict(self._engine.fetch(query))
 
     def get_slot_times(self, job: Job) -> dict[int, tuple[int, int]]:
-        """Return the milliseconds in which each slot's newest lease has computed, and those in which it has waited.
+        """Return the compute time and the waiting time of each slot's newest lease, in milliseconds.
 
         A lease without an update is left out.
         """
@@ -144,7 +144,7 @@ class ProgressRepository(Repository):
         for row in self._engine.fetch(query):
             lease = leases[row.lease]
             held_ms = 1000 * (min(lease.ends_at, job.time) - lease.claimed_at)
-            computing_ms = min(row.total_ms, held_ms)  # The total is unchecked, so cap it at the time in the slot.
+            computing_ms = min(row.total_ms, held_ms)  # The worker reports this time, and nobody checks it.
             times[lease.id.slot] = computing_ms, held_ms - computing_ms
         return times
 

@@ -65,7 +65,10 @@ def _read_statuses(connection: Connection, job_id: str) -> list[StoredStatus]:
 
 
 def _list_superseded(newest_first: list[StoredStatus], worker_keys: Collection[str]) -> list[str]:
-    """Return the earlier keys of each account, and the keys of workers without a slot beyond the newest few."""
+    """Return the keys whose statuses can be deleted. A worker's key in `worker_keys` always stays.
+
+    Of the other keys, each account keeps only its newest, and only the newest `MAX_SKIPPING_WORKERS` workers stay.
+    """
     superseded = []
     accounts: dict[str, set[str]] = {"worker": set(), "verifier": set()}
     for stored in newest_first:

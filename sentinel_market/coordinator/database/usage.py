@@ -25,7 +25,7 @@ from sentinel_market.coordinator.storage.limits import (
 from sentinel_market.protocol.costs.storage import Usage
 
 _SMALL_JOB_BYTES: Final = 64 * 10**6
-"""A job this small is exempt from the limit for all unaccepted jobs, so that nobody can keep every submitter out."""
+"""A job this small is exempt from the shared quota of unaccepted jobs, so filling that quota cannot block it."""
 
 # These statements run in every training step. They are built once, because building costs more than running them.
 _SUBMITTER: Final = select(JOBS.c.submitter).filter_by(job=bindparam("job_id")).scalar_subquery()
@@ -84,7 +84,7 @@ def require_space(
     """
     if submitter_bytes is None:
         raise JobDeletedError(job_id)
-    # A submitter who fills its own limit must not be able to keep the uploads of others out.
+    # Only the submitter's uploads are checked. Otherwise it could fill its quota to block its workers and verifiers.
     if party.role is Role.SUBMITTER and submitter_bytes + usage.size > limits.submitter_bytes:
         raise StorageLimitError(
             f"the jobs of one submitter may store {limits.submitter_bytes:,} bytes together, and those of this one "

@@ -1,8 +1,10 @@
 """The faucet of a test network, behind `POST /faucet`. It gives test funds to an account, and gas to both of its keys.
 
-Daily limits apply per account, per IP address and in total, and are counted in memory. Anyone can name any account,
-which is harmless: the account gets the funds, its keys still get gas when they need it, and its owner is not refused
-while the funds are there. The cap on gas is the balance of the faucet's key: see `network/testnet/faucet_key.py`.
+Daily limits apply per account, per IP address and in total, and are counted in memory. The cap on gas is the balance
+of the faucet's key: see `network/testnet/faucet_key.py`.
+
+Requests are not signed, so a stranger can use up another account's daily payout. That is harmless: the account gets the
+funds, its keys still get gas when they need it, and its owner's request succeeds while the funds are there.
 """
 
 from __future__ import annotations
@@ -30,9 +32,9 @@ from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
 DAILY_AMOUNT: Final = 100
 """An account gets this much of the currency once a day."""
 _GIFTS_PER_CAP: Final = 1000
-"""Where gas is cheap, a key gets the cap divided by this. It gets at least twice `gas_reserve`."""
+"""A key that is low on gas gets `max(2 * gas_reserve, daily cap / _GIFTS_PER_CAP)`."""
 _RESERVE_PER_FEES: Final = 20
-"""`gas_reserve` is at least this many times the fees of a payout's own transactions."""
+"""The faucet budgets `gas_reserve / _RESERVE_PER_FEES` for the fees of a payout's own transactions."""
 
 
 @dataclass(frozen=True)
@@ -51,9 +53,9 @@ class Faucet:
         self._chain = chain
         self._settings = settings
         self._key_file = key_file
-        self._refill = FaucetKey.load(key_file)
+        self._faucet_key = FaucetKey.load(key_file)
         # A request waits for one block. The member's own transactions wait for their confirmations later.
-        self._sender = ChainClient.connect(replace(chain.network, confirmations=0), key=self._refill.key)
+        self._sender = ChainClient.connect(replace(chain.network, confirmations=0), key=self._faucet_key.key)
         self._amount = DAILY_AMOUNT * 10**chain.network.decimals
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="faucet")
         self._payouts: list[_Payout] = []
@@ -65,12 +67,12 @@ class Faucet:
         self._sender.stop_waiting()
 
     async def count_payouts_in_thread(self) -> int:
-        """Call `count_payouts_left` on the faucet's thread, so that a slow node occupies no other."""
+        """Call `count_payouts_left` on the faucet's thread, so that a slow node blocks no other thread."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, self.count_payouts_left)
 
     def count_payouts_left(self) -> int:
         """Return how many new members the gas can still fund before the next refill."""
-        cap = self._read_refill().cap
+        cap = self._reload_key().cap
         reserve = gas_reserve(self._chain)
         spare = self._chain.gas_balance(self._sender.address) - cap // 2
         return max(0, spare) // max(1, _compute_cost(cap, reserve, num_keys=2))
@@ -97,23 +99,23 @@ class Faucet:
         is_verifier = self._is_verifier(account, hot_key)
         if not is_verifier:
             self._check_daily_limits(client, now)
-        refill = self._read_refill()
+        faucet_key = self._reload_key()
         spare = self._chain.gas_balance(self._sender.address)
         if not is_verifier:
-            spare -= refill.cap // 2  # Half of the daily gas is reserved for verifiers.
-        if spare < _compute_cost(refill.cap, reserve, num_keys=len(keys_low_on_gas)):
-            since = self._chain.head_time() - refill.refilled_at
+            spare -= faucet_key.cap // 2  # Half of the daily gas is reserved for verifiers.
+        if spare < _compute_cost(faucet_key.cap, reserve, num_keys=len(keys_low_on_gas)):
+            since = self._chain.head_time() - faucet_key.refilled_at
             raise _build_refusal("the faucet has given all its gas for today", since=since)
         self._payouts.append(_Payout(now, client.ip))
-        gifts = dict.fromkeys(keys_low_on_gas, _compute_gift(refill.cap, reserve))
+        gifts = dict.fromkeys(keys_low_on_gas, _compute_gift(faucet_key.cap, reserve))
         self._send(gifts, minted_for=account if paid_at is None else None)  # A second payout in a day is only gas.
         self._paid_at.setdefault(account, now)
 
-    def _read_refill(self) -> FaucetKey:
-        """Return the last refill from the key's file. If the file is unreadable, keep the previous value."""
+    def _reload_key(self) -> FaucetKey:
+        """Read the key's file again, because each refill updates it. If that fails, return the previous content."""
         with suppress(ConfigError, OSError):
-            self._refill = FaucetKey.load(self._key_file)
-        return self._refill
+            self._faucet_key = FaucetKey.load(self._key_file)
+        return self._faucet_key
 
     def _is_verifier(self, account: str, hot_key: str) -> bool:
         return self._chain.registry.is_admitted(account) and self._chain.vault.get_account(account).hot_key == hot_key

@@ -1,8 +1,8 @@
 """The coordinator's rate limits for IP addresses and for accounts. `middleware.py` and the routes apply them.
 
 A request costs 1 against the rate limit of its IP address. An expensive request costs more, and so does a stranger's
-request that is refused or large. A request of a job's party costs only 0.2 there, and 1 against the limit of its
-account.
+request that is refused or large. A request of a job's party costs only 0.2 against the limit of its address, and 1
+against the limit of its account.
 """
 
 from __future__ import annotations

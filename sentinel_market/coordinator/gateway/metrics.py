@@ -1,4 +1,4 @@
-"""The coordinator's Prometheus metrics. Every label has few values, and names nobody but admitted verifiers."""
+"""The coordinator's Prometheus metrics. Labels have low cardinality, and identify only admitted verifiers."""
 
 from __future__ import annotations
 

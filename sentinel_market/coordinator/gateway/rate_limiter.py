@@ -11,8 +11,9 @@ _NUM_BUCKETS: Final = 1 << 18
 class RateLimiter:
     """Keeps one bucket for each key. Times are monotonic seconds.
 
-    A bucket is stored as the time at which it will be full again. Its place follows from Python's randomized hash of
-    the key, so nobody can aim at another's bucket. There is no lock, because a lost charge lets only one request pass.
+    A bucket is stored as the time at which it will be full again. Keys are hashed into a fixed array of buckets.
+    Python's hash is randomized, so an attacker cannot choose a key that collides with a victim's. There is no lock,
+    because a race loses only one charge.
 
     Args:
         rate: The refill rate, in credits per second.

@@ -23,7 +23,7 @@ JOB_LOGS: Final = {
     "SlotLeft": ("left", "worker", None),
     "WorkerDropped": ("dropped", "worker", "burnt"),
 }
-"""Maps a log's name to its event's kind, and to the names of the log's arguments with the account and the amount."""
+"""Maps a log's name to (the event's kind, the argument that has the account, the argument that has the amount)."""
 
 
 @dataclass
@@ -57,6 +57,7 @@ def interpret_logs(
         logs: The logs of jobs, in the order of the chain.
         pasts: The state of each of these jobs before the logs. It is updated in place.
         coordinator: The account that gets the coordinator's fees.
+        first_id: The id of the first new event.
     """
     entries: list[Entry] = []
     for log, credits in _attach_credits(logs):

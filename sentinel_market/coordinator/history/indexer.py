@@ -54,8 +54,9 @@ class Indexer:
                 # No failure of the chain or the database may end this task.
                 if not has_failed:
                     log.warning("The event index cannot be updated now: %s", getattr(error, "orig", error))
-                is_caught_up = has_failed = True
-            if is_caught_up:
+                is_caught_up = False
+                has_failed = True
+            if is_caught_up or has_failed:
                 await asyncio.sleep(poll_seconds)
             await asyncio.sleep(began_at + _MIN_STEP_SECONDS - time.monotonic())
 
@@ -77,7 +78,7 @@ class Indexer:
             head = self._store.open_head()
             if head.block_hash != newest_hash:
                 return False
-        self.blocks.measure_halt(head.time)  # This notes when the block has arrived, for `StallService`.
+        self.blocks.note_block(head.time)  # `StallService` measures a halt from the arrival of the newest block.
         # Only the state at the newest block is read, because most nodes forget older ones.
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:
@@ -114,9 +115,11 @@ class Indexer:
         # After a success, grow the range by an eighth, to approach the node's limit slowly.
         self._blocks_per_request = min(MAX_BLOCKS, self._blocks_per_request * 9 // 8 + 1)
 
-        read_again = {entry.transaction for entry in logs if entry.block <= head.block and entry.name in _EVENT_LOGS}
-        # If an earlier read has missed one of these transactions, index their blocks again.
-        if read_again and not read_again <= self._store.list_transactions(first):
+        overlap_logs = [entry for entry in logs if entry.block <= head.block and entry.name in _EVENT_LOGS]
+        missed_transactions = {entry.transaction for entry in overlap_logs}
+        if missed_transactions:
+            missed_transactions -= self._store.list_transactions(first)
+        if missed_transactions:  # An earlier read of the overlap was incomplete, so index those blocks again.
             self._store.roll_back(head)
             return
         blocks = sorted({entry.block for entry in logs if entry.block > head.block})
@@ -148,9 +151,14 @@ class Indexer:
         self, head: IndexHead, new_head: IndexHead, logs: Sequence[ChainEvent], *, block_times: Mapping[int, int]
     ) -> None:
         job_logs = [entry for entry in logs if "job" in entry.args]
-        pasts, first_id = self._store.read_pasts({entry.args["job"].hex() for entry in job_logs})
+        job_ids = {entry.args["job"].hex() for entry in job_logs}
+        earlier_job_states, next_event_id = self._store.read_pasts(job_ids)
         entries = interpret_logs(
-            job_logs, pasts, block_times=block_times, coordinator=self._chain.deployment.coordinator, first_id=first_id
+            job_logs,
+            earlier_job_states,
+            block_times=block_times,
+            coordinator=self._chain.deployment.coordinator,
+            first_id=next_event_id,
         )
         self._store.append(
             head,

@@ -94,7 +94,7 @@ class ViewReader:
         return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
     def read_job(self, number: int) -> JobDetailView:
-        """Return the view of a job. While the chain stands still, it is read from the index, without roster or pool."""
+        """Return the view of a job. If the chain has halted, use the indexed job, which has no roster or pool."""
         before = min(number + 1, 2**53)  # A stranger's number can exceed the database's integers.
         newest = self._history.list_jobs(before=before, limit=1) if self._stalls.measure_halt() else []
         indexed = next((job for job in newest if job.number == number), None)

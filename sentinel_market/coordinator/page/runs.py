@@ -1,7 +1,7 @@
 """Read the open runs for the public web page.
 
-A pool costs only gas, so the newest pools may all be spam. Each refresh therefore reads only the listed pools and the
-next few of a sweep over all pools, and only more pledged money displaces a listed run.
+Opening a pool costs only gas, so the newest pools may all be spam. The page therefore lists the pools with the most
+pledged money. To bound its cost, a refresh reads only the listed pools, and the next few in a cycle through all pools.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ MEMBERS_AND_JUDGES: Final = MEMBERS | {Role.JUDGE}
 ALL_ROLES: Final = frozenset(Role)
 _CACHED_JOBS: Final = 4096
 _MAX_FORMER_WORKERS: Final = 64
-"""Besides the newest lease of each slot, this many earlier ones are searched for a key."""
+"""Besides the newest lease of each slot, `_find_lease` searches this many earlier leases."""
 _ACCOUNT_MAX_AGE_SECONDS: Final = 220
 """How long a worker's account is cached. Only every fourth renewal of its listing then reads the chain."""
 

@@ -59,8 +59,8 @@ class BlobService:
     def find_redirect(self, job_id: str, digest: str, size: int) -> str | None:
         """Return a presigned URL of a blob, or None if the coordinator sends it itself. This blocks.
 
-        A redirect costs a round trip. That pays for merged updates, checkpoints and data, which all workers download.
-        It does not pay for a tiny manifest, or for a worker's tensors, which have few readers who all wait for them.
+        A redirect costs a round trip. That is worthwhile for merged updates, checkpoints and data, which all workers
+        download. It is not for a tiny manifest, or for a worker's tensors, whose few readers need them at once.
         """
         if size <= MIN_BLOB_BYTES or self._database.blobs.is_from_worker(job_id, digest):
             return None
@@ -74,7 +74,7 @@ class BlobService:
         charged_size = max(size, MIN_BLOB_BYTES)
         limits = self._jobs.get_limits(access, party)
         access.state.uploading_bytes[party] += charged_size
-        # Read the total now, so that uploads that begin later do not count. Otherwise all of them could be refused.
+        # Read the total before any await. If later uploads counted too, concurrent uploads could all refuse each other.
         uploading_bytes = access.state.uploading_bytes[party]
         try:
             known_size = None

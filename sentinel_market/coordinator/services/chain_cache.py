@@ -137,7 +137,7 @@ class ChainCache:
         )
 
     async def get_pool(self, job: Job) -> Pool | None:
-        """Return the pool that has paid for a job, if any. Only its fixed fields are current."""
+        """Return the pool that has paid for a job, if any. The fields that can change may be out of date."""
         return await self._read_cached(
             ("pool", job.submitter), lambda: self.client.pools.find_pool(job), _RARELY_CHANGING_SECONDS
         )

@@ -1,7 +1,8 @@
 """Copy a job's starting checkpoint from the job that it continues, so that nobody has to upload it again.
 
 Digests are public, so naming a checkpoint is never enough: the sender must be allowed to download it in the earlier
-job, and it must be paid or an input of that job. Otherwise a verifier could pass unpaid work to a job of its own.
+job. The checkpoint must also be paid for, or be an input of that job. Otherwise a verifier, which may download
+everything, could pass unpaid work to a job of its own.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from sentinel_market.protocol.job import JobSpec
 
 
 async def copy_start(coordinator: Coordinator, access: JobAccess, spec: JobSpec, earlier_id: str) -> None:
-    """Copy the checkpoint that `spec` starts from, and charge it to the sender. A second call finishes the first.
+    """Copy the checkpoint that `spec` starts from, and charge it to the sender. A retry resumes a partial copy.
 
     Raises:
         HTTPException: The checkpoint is unpaid or the sender may not download it (403), or it is not stored (410).

@@ -28,7 +28,7 @@ from sentinel_market.protocol.listing import (
 )
 
 _JOB_READS_PER_SECOND: Final = 50
-"""Refreshing the open jobs costs at most this many chain reads, however many jobs there are."""
+"""Refreshing the open jobs costs at most this many chain reads per second, however many jobs there are."""
 _MAX_LISTINGS_FOR_INSTANT_REFRESH: Final = 50
 _TURN_SECONDS: Final = 60
 """The interval at which older open jobs rotate through the list. See `select_listed`."""

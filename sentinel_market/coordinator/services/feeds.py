@@ -116,7 +116,7 @@ class FeedService:
         try:
             await self._authorizer.require_author(access.job, open_proof(proof), sender=access.party)
         except HTTPException as error:
-            # A verifier retries after status 403, so the invalid proof would block the votes behind it.
+            # Answer with 422. After 403, a verifier would keep retrying the proof, and never send its later votes.
             raise MalformedError(error.detail) from None
 
     async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:

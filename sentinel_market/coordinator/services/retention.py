@@ -175,7 +175,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
 
 
 def _find_due_steps(spec: JobSpec, job: Job, pruning: _Pruning) -> int:
-    """Return the fewest steps of the next checkpoint that the verifiers upload."""
+    """Return the earliest step at which the verifiers upload their next checkpoint."""
     if spec.round_kind.checkpoints_by_rounds and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
         return pruning.steps + 1
     interval = spec.rounds.checkpoint_steps
@@ -286,7 +286,7 @@ def _is_needed_for_rebuild(prefix: bytes) -> bool:
 
 
 def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the checkpoints of `save_steps`, the one with the best validation result, and the best trained one."""
+    """Return the checkpoints of `save_steps`, the best one by validation, and the best one after step 0."""
     state = coordinator.jobs.states[job.id]
     if state.spec and state.spec.num_saves:
         records = coordinator.chain.client.market.iter_records(job, after=state.saved_until)
@@ -304,8 +304,8 @@ def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:
     """Delete the blobs of the former worker that stores the most, unless the submitter or a verifier has named them.
 
-    This is for a job whose workers have together used up their space, which honest ones do not. Otherwise a stranger
-    could stop the job by claiming a slot with one key after another, and uploading junk.
+    This is for a job whose workers have together used up their space, which honest workers never do. Without
+    eviction, a stranger could stop the job by claiming a slot with one key after another, and uploading junk.
     """
     blobs_by_key = coordinator.database.blobs.list_worker_blobs(job.id)
     former = [sizes for key, sizes in blobs_by_key.items() if key not in worker_keys]

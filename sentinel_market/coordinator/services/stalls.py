@@ -65,7 +65,7 @@ class StallService:
         return count
 
     def _find_progress_time(self, job: Job) -> int:
-        """Apply `find_progress_time` to the indexed records. If the index lags, the job has just progressed."""
+        """Apply `find_progress_time` to the indexed records. If the newest is not indexed yet, assume progress now."""
         rounds = self._history.list_rounds(job.id, limit=MAX_RECORD_TIMES)
         if not rounds or rounds[0].number + 1 < job.rounds:
             return job.time

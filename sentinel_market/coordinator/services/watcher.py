@@ -36,13 +36,13 @@ class ChainWatcher:
         self._blocks = {_ALL_JOBS: UNKNOWN_BLOCK}
         self._asked_at = -math.inf
         self._is_read_due = asyncio.Event()
-        self._hurried_at = -1  # The head at the time of the last announcement that caused a read.
+        self._head_at_announcement = -1  # It is set only by an announcement that causes a read.
 
     def announce_block(self, block: int) -> None:
         """Read the chain now if this block is new. False announcements add at most one read per block."""
         is_new = self._head < block < UNKNOWN_BLOCK
-        if is_new and self._hurried_at < self._head:
-            self._hurried_at = self._head
+        if is_new and self._head_at_announcement < self._head:
+            self._head_at_announcement = self._head
             self._is_read_due.set()
 
     def get_changed_block(self, job_id: str) -> int:

@@ -1,8 +1,8 @@
 """Compute the storage quota of each party of a job. `database/usage.py` enforces them.
 
-They follow the job's plan (`protocol.costs.storage`), for which its storage fee pays, up to the operator's caps. Every
-party has its own quota, so none can use up the space of another. Until its acceptance a job has paid nothing, so its
-submitter may store only a little.
+Quotas follow the job's plan (`protocol.costs.storage`), which its storage fee pays for, up to the operator's caps.
+Every party has its own quota, so none can use up the space of another. Until its acceptance a job has paid nothing, so
+its submitter may store only a little.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ _MESSAGES_WITHOUT_JOB_FILE: Final = 100_000
 class Role(enum.StrEnum):
     """The role by which a party has access to a job.
 
-    A judge is any other admitted verifier, once the job has a report. A reader may only read the feed: it is a former
-    worker, or the network's owner in a job with a report, who may also read the evidence. A backer of
-    the job's pool reads what the submitter reads, and stores nothing.
+    - A judge is an admitted verifier that the job does not name. It has access once the job has a report.
+    - A reader is a former worker, who may only read the feed. Once the job has a report, the network's owner is a
+      reader too, and may also read the evidence.
+    - A backer of the job's pool reads what the submitter reads, and stores nothing.
     """
 
     SUBMITTER = "submitter"

@@ -53,7 +53,8 @@ _SIGNER_CONFIG: Final = Config(signature_version="s3v4", s3={"addressing_style":
 class S3BlobStore(BlobStore):
     """The blobs of all jobs under one prefix. Threads and coordinators may share it. Each method raises OSError.
 
-    A small blob is read from memory right after its upload, because a request to S3 costs more CPU than one of ours.
+    A small blob stays in memory for a while after its upload, because fetching it from S3 costs more CPU than serving
+    the client's request.
 
     Args:
         directory: The spool folder, in which an upload waits until its digest is checked.

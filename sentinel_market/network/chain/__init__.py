@@ -1,7 +1,7 @@
 """The client of the contracts.
 
 Start reading at `client.py`. A `ChainClient` has one object for each contract: `token.py`, `registry.py`, `vault.py`,
-`market.py` and `court.py`. They build calls with web3.py, and hand them to the layers below:
+`market.py`, `court.py` and `pools.py`. They build calls with web3.py, and hand them to the layers below:
 
 - `reader.py` reads views and events, and `transactor.py` sends transactions through the journal of `journal.py`.
 - `rpc.py` is the web3.py provider, which validates responses and fails over between nodes.

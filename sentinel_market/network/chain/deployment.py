@@ -61,7 +61,7 @@ class Deployment:
 
     @property
     def stop_seconds(self) -> int:
-        """The longest time in which a worker that is stopped finishes its round, with ten minutes to spare.
+        """The longest time that a stopping worker needs to finish its round, with ten minutes to spare.
 
         A worker takes a swarm only if it can deliver an update of one step in half of the grace period.
         """

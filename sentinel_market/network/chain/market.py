@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from typing import NamedTuple
 
 from eth_utils.abi import function_abi_to_4byte_selector
 
@@ -22,6 +23,18 @@ from sentinel_market.protocol.waits import MAX_RECORD_TIMES
 from sentinel_market.utils.errors import TransactionRejectedError
 
 
+class _FetchedRecord(NamedTuple):
+    record: RoundRecord
+    block_hash: str
+    parent_block: int
+
+
+class _CachedRecord(NamedTuple):
+    digest: str
+    block: int
+    fetched: _FetchedRecord
+
+
 class Market(ContractClient):
     """The client of contracts/Market.sol."""
 
@@ -30,8 +43,7 @@ class Market(ContractClient):
     def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
         super().__init__(reader, transactor)
         self._domain = domain
-        # A cache of one entry for a job's newest record: (digest, block), and the result of `_fetch_record`.
-        self._newest: tuple[tuple[str, int], tuple[RoundRecord, str, int]] | None = None
+        self._newest: _CachedRecord | None = None  # A cache of one entry, for a job's newest record.
 
     def get_job(self, job_id: str, *, block: int | None = None) -> Job:
         """Return a job. The contract reverts with UnknownJob if the block does not have it."""
@@ -103,7 +115,8 @@ class Market(ContractClient):
     def list_record_times(self, job: Job) -> list[int]:
         """Return the block time of the job's last progress, and then the times of all later records.
 
-        The last progress is the newest record that paid steps. Until then, it is the job's acceptance or its posting.
+        The last progress is the newest record that paid steps. If no record has paid any, it is the job's acceptance,
+        or the posting of a job that is not accepted.
         """
         digest = job.newest_record
         blocks = [job.newest_record_block]
@@ -170,24 +183,24 @@ class Market(ContractClient):
         call = self.functions.closeRound(record.to_struct(), list(signatures))
         return self._transactor.send(call, intent="close the round")
 
-    def _fetch_record(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, str, int]:
+    def _fetch_record(self, job: Job, digest: str, block: int) -> _FetchedRecord:
         """Return a record, its block's hash, and its parent's block. The record's digest is recomputed, as a check."""
         cached = self._newest
-        if cached is not None and cached[0] == (digest, block):
-            return cached[1]
+        if cached is not None and cached.digest == digest and cached.block == block:
+            return cached.fetched
         fetched = self._reader.provider.retry(self._fetch_record_once, job, digest, block)
         if digest == job.newest_record:
-            self._newest = (digest, block), fetched
+            self._newest = _CachedRecord(digest, block, fetched)
         return fetched
 
-    def _fetch_record_once(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, str, int]:
+    def _fetch_record_once(self, job: Job, digest: str, block: int) -> _FetchedRecord:
         round_closed = self._reader.get_contract(self.NAME).events.RoundClosed
         # Filter by the digest, because all of a block's records could exceed the size limit of a response.
         events = self._reader.logs.fetch([round_closed], first_block=block, last_block=block, indexed=[job.id, digest])
         for event in events:
             record = decode_record(event.args["record"])
             if event.args["digest"].hex() == digest == self._domain.record_digest(record):
-                return record, event.block_hash, event.args["parentBlock"]
+                return _FetchedRecord(record, event.block_hash, event.args["parentBlock"])
         error = self._reader.provider.reject_answer(f"it lacks the record {digest[:16]} in block {block}")
         # If the same block now shows another newest record, `job` is stale, and trying again cannot help.
         current = self.get_job(job.id, block=job.block)

@@ -44,7 +44,7 @@ class Pools(ContractClient):
         return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]
 
     def find_pool(self, job: Job) -> Pool | None:
-        """Return the pool that has paid for a job, or None if one account has paid."""
+        """Return the pool that has paid for a job, or None if an ordinary account has paid."""
         number = self._reader.call(self.functions.poolOfAccount(job.submitter))
         return self.get_pool(number) if number else None
 
@@ -92,8 +92,9 @@ class Pools(ContractClient):
         return int(receipt.get_event("PoolOpened").args["number"])
 
     def pledge(self, pool: Pool, amount: int) -> int:
-        """Approve and pledge an amount, or what is missing if that is less. Return the amount that was pledged."""
-        # The call does not depend on what is missing now, so a command that is repeated after a crash recognizes it.
+        """Approve and pledge an amount, but at most what the pool still lacks. Return the pledged amount."""
+        # The journal recognizes a repeated call by its calldata. So cap the amount at the fixed target, and not at
+        # `pool.missing`, which may have changed when a command is repeated after a crash.
         call = self.functions.pledge(pool.number, min(amount, pool.target))
         intent = f"pledge to pool {pool.number}"
         token = Token(self._reader, self._transactor)
@@ -106,7 +107,7 @@ class Pools(ContractClient):
         return str(receipt.get_event("PoolPosted").args["job"].hex())
 
     def check_stall(self, number: int) -> None:
-        """Close a pool's job if it has stalled since the last note of its steps, and otherwise note them."""
+        """Close a pool's job if it has stalled since the last check. Otherwise store its steps for the next check."""
         self._transactor.send(self.functions.checkStall(number), intent=f"check pool {number} for a stall")
 
     def refund(self, number: int) -> int:

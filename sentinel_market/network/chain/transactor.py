@@ -2,7 +2,7 @@
 
 Because the journal keeps each signed transaction, a call that is repeated after a crash or a timeout waits for the
 first transaction instead of sending a second. A transaction that is not mined is rebroadcast, with a higher fee if
-needed. No transaction offers more than the highest gas price.
+needed. No transaction offers more than `max_gas_price`.
 
 That limit has no exception for records or slashes, because an RPC node that lies about fees could then drain the key.
 """

@@ -182,7 +182,7 @@ class Bootstrapper:
 
 
 def _plan_top_ups(reader: ChainClient, identity: Identity) -> dict[str, int]:
-    """Return the wei for each key of an identity that has less than half of its gas."""
+    """Return the wei to send to each of an identity's keys that has less than half of its starting gas."""
     price = reader.transactor.gas_price()
     amounts = {identity.account: _ACCOUNT_GAS * price, identity.hot: _HOT_KEY_GAS * price}
     return {address: wei for address, wei in amounts.items() if 2 * reader.gas_balance(address) < wei}

@@ -93,7 +93,7 @@ class NetworkFolder:
         write_atomically(self.temporary_file, "")
 
     def discard_if_temporary(self) -> None:
-        """Delete the files of a temporary network. Its mark goes last, so another call finishes an interrupted one."""
+        """Delete the files of a temporary network. The marker file is deleted last, so a retry can finish the job."""
         if not self.temporary_file.exists():
             return
         for path in self.path.iterdir():

@@ -65,7 +65,7 @@ _SECRET_OPTIONS: Final = ("rpc", "database")
 
 @dataclass(frozen=True)
 class RunningNetwork:
-    """A network that is up. `node` runs its own test chain, if it has one."""
+    """A network that is up. `node` is its test chain, or None on an external chain."""
 
     supervisor: Supervisor
     node: Anvil | Hardhat | None

@@ -101,7 +101,7 @@ class ShareOptions(BaseModel):
 
     @property
     def min_verifiers(self) -> int:
-        """A slash takes a reporter and its countersigners. Real money needs one more, so that one may be away."""
+        """The verifiers needed to slash: a reporter and its countersigners, plus a spare one with real money."""
         return self.countersignatures + (1 if self.token == TEST_TOKEN else 2)
 
     def parse_prices(self, currency: Currency) -> tuple[int, int]:

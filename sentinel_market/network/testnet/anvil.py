@@ -168,7 +168,7 @@ class Anvil:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Keep clients waiting until the changes in the `with` block are saved. An error ends the node unsaved."""
+        """Keep clients waiting until the changes in the `with` block are saved. On an error, stop the node."""
         with self._lock:
             self._save_failure = ""
             try:
@@ -176,7 +176,7 @@ class Anvil:
                 write_atomically(self._state_file, self._dump_state())
             except BaseException as error:
                 self._end_process()
-                if not isinstance(error, OSError | DiskError):  # A large state passes through the cache folder.
+                if not isinstance(error, OSError | DiskError):  # Receiving a large state can raise DiskError.
                     raise
                 reason = getattr(error, "strerror", error)
                 self._save_failure = (

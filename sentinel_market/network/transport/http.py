@@ -138,10 +138,10 @@ class HttpClient:
     """A thread-safe pool of keep-alive connections to one server.
 
     Args:
-        timeout: The idle timeout in seconds. A whole request may also take this much longer than its bodies need at
-            the minimum speed.
+        timeout: The idle timeout in seconds. A whole request also has a deadline: this timeout, plus the time to
+            transfer its bodies at the minimum speed.
         tls: The trust store. By default it has the public certificate authorities.
-        is_coordinator: Whether `tls` authenticates the network's coordinator. No other server may name a release.
+        is_coordinator: Whether `tls` authenticates the network's coordinator. Only its release header is trusted.
         min_bytes_per_second: The minimum speed. With `math.inf`, the timeout bounds the whole request.
     """
 

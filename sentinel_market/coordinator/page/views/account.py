@@ -69,7 +69,7 @@ class AccountView:
         drops: Its newest drops.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
-        names: The names that owners have chosen, by account.
+        names: The display names from the machines' listings, by account.
     """
 
     address: str

@@ -89,7 +89,7 @@ class CaseView:
         audit: Sentences on why the step was checked, and on the result. It is empty without a finding.
         ruling: Sentences on the report, the rulings and the slash. It is empty without a case.
         rewards: A sentence for each verifier that got a share of the slash.
-        names: The names that owners have chosen, by account.
+        names: The display names from the machines' listings, by account.
     """
 
     case_id: str | None
@@ -138,7 +138,7 @@ def build_case_view(
 
 
 def build_ema_view(history: EmaHistory, num_replicas: int) -> EmaView:
-    """Return the data for a plot, with steps that count from 1. A swarm's round is at its first step."""
+    """Return the data for a plot, with steps that count from 1. A swarm's round is plotted at its first step."""
     points = [
         (cursor * num_replicas + 1, value / PPM, _scale_threshold(lower), _scale_threshold(upper))
         for cursor, value, lower, upper in history.points

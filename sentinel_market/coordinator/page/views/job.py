@@ -117,7 +117,7 @@ class JobDetailView:
         replayed_steps: The paid steps with a proof of their replay, summed over the stages. None without `tallies`.
         swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
-        names: The names that owners have chosen, by account.
+        names: The display names from the machines' listings, by account.
     """
 
     summary: JobSummary
@@ -208,7 +208,7 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, fee_bps: int) -
 def build_job_view(
     job: Job, spec: JobSpec | None, progress: FeedProgress, *, pool: Pool | None, fee_bps: int
 ) -> JobDetailView:
-    """Return the view of a job. `pool` has paid for it."""
+    """Return the view of a job. `pool` is the pool that has paid for the job, if any."""
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)

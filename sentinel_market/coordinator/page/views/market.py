@@ -118,7 +118,7 @@ class MarketView:
         audits: The totals of each of them.
         countersignatures: How many other verifiers must sign a report.
         leaderboard: The workers that have earned most, without those that are banned.
-        names: The names that owners have chosen, by account.
+        names: The display names from the machines' listings, by account.
     """
 
     has_faucet: bool

@@ -83,7 +83,7 @@ class RunDetailView:
         limits: What a backer must know before a pledge.
         workers: Those that have earned most in the job, without those that are banned.
         checkpoint: The digest of the last paid checkpoint, which is public on the chain.
-        names: The names that owners have chosen, by account.
+        names: The display names from the machines' listings, by account.
     """
 
     summary: RunSummary
