@@ -2,7 +2,7 @@
 
 If any bit of a step can change, raise `NUMERICS_VERSION`. The engine imports only `utils`, and runs no user's code.
 
-Start at `steps.step.train_pipeline_step`. Each package imports only those listed before it:
+Start at `steps.step.compute_update`. Each package imports only those listed before it:
 
 - `config` has `TrainSpec`, the resolved description of a run.
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.

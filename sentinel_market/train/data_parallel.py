@@ -79,7 +79,7 @@ class Peers:
         self._setup = setup
         self._peers: list[_Peer] = []
         self._group: _Group | None = None
-        # Pickle does not copy a buffer. A buffer of bytes would arrive read-only, and torch warns of that.
+        # A PickleBuffer avoids a copy. Plain bytes are not wrapped: they would arrive read-only, and torch would warn.
         buffers = [blob if isinstance(blob, bytes) else PickleBuffer(blob) for blob in blobs]
         with ExitStack() as cleanup:
             self._rendezvous = str(Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "store"))
@@ -122,7 +122,7 @@ class Peers:
         metrics: dict[int, StepMetrics] = {}
 
         def answer(last_calls: Collection[str]) -> bool:
-            """Answer one call of each peer that has not made one of these calls last. Return whether there was any."""
+            """Serve one call of each peer whose last call is not in `last_calls`. Return whether any was served."""
             waiting = [peer for peer in self._peers if peer.last_call not in last_calls]
             for peer in waiting:
                 args = self._receive(peer)
@@ -135,9 +135,10 @@ class Peers:
                 self._send(peer, getattr(peer.responder, peer.last_call)(*args))
             return bool(waiting)
 
-        own = trainer.compute(
-            batches[0], lambda *args: _LeadingResponder(make_responder(*args), answer), after_local_step
-        )
+        def make_leading_responder(*args: Any) -> Responder:
+            return _LeadingResponder(make_responder(*args), answer)
+
+        own = trainer.compute(batches[0], make_leading_responder, after_local_step)
         while answer(["finish"]):
             pass
         self._release()
@@ -193,7 +194,7 @@ class _LeadingResponder(Responder):
 
     def score(self, episodes: Sequence[Episode]) -> Tensor:
         scores = self.own.score(episodes)
-        while self.answer(_AFTER_EPISODES):  # No peer must wait for the first device's backward pass.
+        while self.answer(_AFTER_EPISODES):  # Otherwise the peers would wait for this device's backward pass.
             pass
         return scores
 
@@ -238,12 +239,16 @@ class _Group:
         Raises:
             ProcessFailedError: The transfer has failed.
         """
-        group, device = self._group, self._device
+        group = self._group
+        device = self._device
         gradients: list[StageGradients] = []
         transfers = []
         try:
             for rank in range(group.size()):
-                gradients.append([part.to(device) if rank == group.rank() else part.empty_like(device) for part in own])
+                if rank == group.rank():
+                    gradients.append([part.to(device) for part in own])
+                else:  # These buffers receive that rank's broadcast.
+                    gradients.append([part.empty_like(device) for part in own])
                 for part in gradients[-1]:
                     transfers += [group.broadcast(tensor, rank) for tensor in part.to_tensors().values()]
             for transfer in transfers:

@@ -1,7 +1,7 @@
 """The model and the optimizer state of a local run on one device.
 
-A step, or a round of several replicas, is `read_batches`, `compute` for each batch, and `apply`. It gives the same bits
-as a network on which the same replicas deliver. Both `loop` and `data_parallel` call these methods.
+A step, or a round of several replicas, is `read_batches`, `compute` for each batch, and `apply`. The result is
+bit-identical to that of a network job that merges the same replicas. Both `loop` and `data_parallel` call the methods.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class TrainedState:
     One assignment replaces both, so Ctrl-C cannot leave them inconsistent.
 
     Attributes:
-        digest_merged: Returns `CheckpointManifest.updates`. Hashing them would copy them from the GPU in every step.
+        digest_merged: Returns the digests of the merged updates, for `CheckpointManifest.updates`. It is lazy, because
+            hashing copies the updates from the GPU.
     """
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
@@ -112,7 +113,7 @@ class DeviceTrainer:
             if spec.compute_class.is_portable:
                 enter_implementation(device, require_implementation(device))
             plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
-            # Only the planned memory keeps layers. If the free memory has shrunk since, all layers are recomputed.
+            # Only `setup.memory` has `kept_layers`. If it no longer fits, the fallback plans recompute all layers.
             memory = require_free_memory([setup.memory, *plans], device, max_device_bytes=setup.memory.device_bytes)
             self._layer_runner = LayerRunner(kept_layers=memory.kept_layers, is_compiled=setup.is_compiled)
             self.stages = [

@@ -1,4 +1,4 @@
-"""The boundary of the Python API. Messages are written with flags, and a caller in Python reads them with keywords."""
+"""Helpers for the Python API. They check the model's name, and rewrite the flags in error messages as keywords."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ _COMMAND_FLAGS: Final = {
     "--out": "out",
     "--report-to": "report_to",
 }
-"""The keywords of the flags that are not options."""
+"""The Python spelling of the flags that are not fields of `TrainOptions`."""
 
+# In a message, a flag is followed either by its value or by more prose. So a word counts as a value only if it looks
+# like one (NAME=VALUE, FOLDER, 20M, cuda:1), or is one of the listed choices.
 _QUOTE_OR_FLAG: Final = r"""(?x)
     (?<!\w) ([`'"]) .*? \1                                        # A shell command, or a value of the user.
     | (?<![^\s(]) (?P<flag> --[a-z0-9-]+ ) (?! [\w/-] | \.\w )    # A flag, but no part of a path.

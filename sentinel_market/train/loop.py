@@ -47,7 +47,7 @@ from sentinel_market.utils.mapped import Blob
 log = logging.getLogger(__name__)
 
 _SAVE_SECONDS: Final = 60
-_TRAINING_PER_SAVING: Final = 50
+_TRAIN_TO_SAVE_RATIO: Final = 50
 """Between two saves, a run trains for `_SAVE_SECONDS`, and at least this many times as long as a save takes."""
 
 
@@ -102,13 +102,18 @@ class LocalRun:
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
         self._show = show
-        self._warnings: tuple[str, ...] = ()  # The result gets these besides those that follow from its metrics.
+        self._warnings: tuple[str, ...] = ()  # Set on divergence. `output.run_warnings` adds all other warnings.
         self._pace = PaceEstimator(spec.step_tokens)
 
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
         return self._trainer.state.replica_steps // self.spec.parallelism.devices
+
+    @property
+    def saved_steps(self) -> int:
+        """The steps of this run that are saved in its folder."""
+        return self._saved_steps
 
     @property
     def _previous_steps(self) -> int:
@@ -201,7 +206,7 @@ class LocalRun:
     def _make_responder(self, prompts: Prompts, sampling: SamplingSection, group_size: int) -> EnvironmentResponder:
         if prompts.index in self._responders:  # It is still open if the model has failed in mid-episode.
             self._responders[prompts.index].close()
-        # The batch counts the steps of all devices, and the rewards get the steps that the user sees.
+        # The batch's own `trainer_state` counts each step once per device. Rewards get the steps that the user sees.
         before = self.spec.start.steps
         prompts = replace(prompts, trainer_state=TrainerState(before + self.steps, before + self.spec.training.steps))
         self._responders[prompts.index] = self._new_responder(prompts, sampling, group_size)
@@ -232,6 +237,7 @@ class LocalRun:
             self._folder.save(self._make_state(0, None))
             return plan.start_blobs
 
+        # The plan was made before the folder was locked, so the state may have changed since.
         training = replace(resumed_training(state, plan), precision=self.spec.training.precision)
         if training != self.spec.training:
             raise ConfigError(f"another process has trained in {self._folder.path} meanwhile; repeat the command")
@@ -307,7 +313,7 @@ class LocalRun:
         except OSError as error:
             log.warning("The checkpoint could not be saved (%s). Training continues.", error)
         now = time.monotonic()
-        self._save_at = now + max(_SAVE_SECONDS, _TRAINING_PER_SAVING * (now - start))
+        self._save_at = now + max(_SAVE_SECONDS, _TRAIN_TO_SAVE_RATIO * (now - start))
 
     def _save(self, blobs: Sequence[Blob]) -> RunState:
         """Save the progress and the newest checkpoint, which has these blobs. Raises OSError."""
@@ -386,5 +392,5 @@ def _write_checkpoint(
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)
-    metrics = {at: values for at, values in state.metrics.items() if at < record.steps}
+    metrics = {position: values for position, values in state.metrics.items() if position < record.steps}
     write_result(folder, record, metrics, base_folder=base_folder)

@@ -33,7 +33,7 @@ DEFAULT_EPISODE_TOKENS: Final = 1024
 LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 """The options that say how long a run trains."""
 
-# The options that `TrainOptions.result_values` leaves out.
+# The options that are not compared when a run resumes. See `TrainOptions.result_values`.
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("data_weights", "validation", "map", "prompt", "completion", "chat_template"),
@@ -79,6 +79,7 @@ ONLY_FOR_GRPO: Final = (
 )
 
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
+"""Turns a count such as "1.5B" into "1.5e9"."""
 
 T = TypeVar("T")
 

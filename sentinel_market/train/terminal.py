@@ -78,7 +78,8 @@ class Terminal:
         for comparison in comparisons:
             answers = {"reference": comparison.expected} if comparison.expected else {}
             answers |= {"before": comparison.before, "after": comparison.after}
-            answers |= {label: f"{answers[label]} [token limit]" for label in comparison.cut_off}
+            for label in comparison.cut_off:
+                answers[label] += " [token limit]"
             self.print("\n" + _format_sample("Prompt", comparison.prompt, answers))
         if metrics:
             self.print("\n".join(["", *(f"Metric {escape_controls(item.name)}: {item}." for item in metrics)]))
@@ -136,7 +137,8 @@ class ProgressPrinter:
         """A line is due after each tenth of the run, at its last step, and after a long silence."""
         if progress.value is None or progress.step <= self._printed_step:
             return False
-        is_due = progress.step >= min(progress.steps, self._printed_step + progress.steps / _PROGRESS_LINES)
+        steps_per_line = progress.steps / _PROGRESS_LINES
+        is_due = progress.step >= min(progress.steps, self._printed_step + steps_per_line)
         return is_due or time.monotonic() - self._printed_at > _MAX_SILENT_SECONDS
 
     def _print(self, text: str) -> None:
@@ -185,7 +187,7 @@ def _format_sample(title: str, prompt: str, answers: Mapping[str, str]) -> str:
     paragraphs = [(title, _shorten(" ".join(prompt.split()), _MAX_PROMPT_CHARACTERS))]
     for label, text in answers.items():
         lines = filter(str.strip, _shorten(text, _MAX_ANSWER_CHARACTERS).split("\n"))
-        paragraphs += zip_longest([f"  {label}"], lines, fillvalue="")
+        paragraphs += zip_longest([f"  {label}"], lines, fillvalue="")  # Only the first line gets the label.
     return "\n".join(
         textwrap.fill(
             f"{label:{_ANSWER_LABEL_COLUMNS - 1}} {escape_controls(text)}",

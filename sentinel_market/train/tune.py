@@ -24,10 +24,7 @@ from sentinel_market.train.keywords import keyword_errors, require_model_name
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.curve import read_curves
-from sentinel_market.train.output.folder import (
-    find_unused_folder,
-    require_empty_folder,
-)
+from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.output.state import RunFolder
 from sentinel_market.train.output.store import RunStore
@@ -159,7 +156,10 @@ def plan_continuation(
 
 
 def _import_trained_rows(earlier: EarlierRun, name: str, out: str | Path | None) -> None:
-    """Restore the rows of the earlier stages from an interrupted run. Without them, its data would differ."""
+    """Restore the lists of rows that earlier stages trained on, from the state of an interrupted run.
+
+    The validation set excludes those rows. Without the lists, a new machine would prepare other data, and not resume.
+    """
     folders = list_default_folders(name) if out is None else [RunFolder(expand_path(out))]
     for folder in folders:
         with suppress(ConfigError, PermissionError):  # The planner reports a damaged folder, if the run needs it.
@@ -207,7 +207,8 @@ def train(
 ) -> RunRecord:
     """Train on this machine, and write the result.
 
-    After Ctrl-C or a failure, the folder has the steps so far. The same run resumes from there, and replaces them.
+    After Ctrl-C, a divergence, or a failed reward or device process, the steps so far are written as a result.
+    Unless training has diverged, the same run can resume from there, and then replaces that result.
 
     Args:
         merge: Write the full model instead of only the adapter.
@@ -251,7 +252,10 @@ def train(
         try:
             record = run.write_result(merge=merge)
         except ConfigError:
-            terminal.print(f"The same command resumes from the last checkpoint that is saved in {folder}.")
+            if run.saved_steps:
+                terminal.print(f"The same command resumes from the last checkpoint that is saved in {folder}.")
+            else:
+                terminal.print("No step could be saved, so the same command starts from the beginning.")
             raise
         if not keep_state:
             run.delete_state()

@@ -57,7 +57,7 @@ _MIN_TEMPERATURE: Final = 1e-20
 _WAVE_SIZES: Final = (32, 16, 8, 4, 2, 1)
 """How many prompts are answered together. The first size that fits the memory is taken."""
 _MAX_OPEN_EPISODES: Final = 128
-"""Each episode holds an environment until it is scored, which may be a process or a connection."""
+"""An episode's environment stays open until the episode is scored, and may hold a process or a connection."""
 
 Prompt = str | Sequence[dict[str, Any]]
 """A user's message, the beginning of a text, or a chat as messages with a `role` and a `content`."""
@@ -93,7 +93,7 @@ def _prompt_errors(prompt: Prompt) -> Iterator[None]:
 
 
 def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> Iterator[tuple[int, list[int]]]:
-    """Yield the most tokens of an answer, with the indices of prompts that can share a wave, the shortest first.
+    """Yield each batch's token limit for answers and the indices of its prompts, the shortest prompts first.
 
     Only a prompt near the model's `max_length` gets fewer than `max_tokens`. A wave is padded to its longest prompt,
     so the sequences of a batch differ by less than a factor of two.
@@ -118,7 +118,7 @@ def choose_precision(spec: TrainSpec, device: str) -> Precision:
 
 
 class GenerationPlan(NamedTuple):
-    """The most prompts that are answered together, and the peak memory of the device in bytes."""
+    """The maximum number of prompts that are answered together, and the peak memory of the device in bytes."""
 
     wave_size: int
     device_bytes: int
@@ -135,7 +135,9 @@ def plan_generation(
     require_device(device)
     free_on_gpu = free_device_memory(device)
     # The estimate includes the libraries and the CUDA context, which this process has loaded already.
-    available = free_memory() + memory.PROGRAM_BYTES if free_on_gpu is None else free_on_gpu + memory.GPU_RUNTIME_BYTES
+    already_used = memory.PROGRAM_BYTES if free_on_gpu is None else memory.GPU_RUNTIME_BYTES
+    free_bytes = free_memory() if free_on_gpu is None else free_on_gpu
+    available = free_bytes + already_used
     longest = max(lengths, default=0) + max_tokens
     model = replace(model, seq_len=min(longest, max_seq_len(model)))
     for wave_size in _WAVE_SIZES:
@@ -250,7 +252,7 @@ class TextGenerator:
         for prompt in prompts:
             if not 0 < len(prompt) < self.max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self.max_length - 1}")
-        # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
+        # Each batch has its own wave size. The memory estimates include the model, so plan before loading it.
         lengths = [len(prompt) for prompt in prompts]
         waves = []
         for limit, batch in plan_batches(lengths, max_tokens, self.max_length):
@@ -393,6 +395,7 @@ class TextGenerator:
         )
 
     def _make_config(self, sampling: SamplingSection | None) -> TrainingConfig:
+        # Nothing is trained, so the steps and the learning rate are placeholders.
         return TrainingConfig(steps=1, learning_rate=1, microbatch_size=1, precision=self.precision, sampling=sampling)
 
     def _load_model(self) -> StageModel:

@@ -65,9 +65,9 @@ def take_sample(
             spreads.append(0)
     group = spreads.index(max(spreads))
     prompt = prompts.rows()[group]
-    own = RewardRow.from_bytes(prompts.reward_rows[group])
+    reward_row = RewardRow.from_bytes(prompts.reward_rows[group])
 
-    question = own.prompt
+    question = reward_row.prompt
     if sampling.tool_format and question and isinstance(question, list):  # The tools would hide the question.
         question = str(question[-1].get("content"))
 
@@ -76,8 +76,8 @@ def take_sample(
 
     return SampledGroup(
         step=step,
-        prompt=question if own.prompt and isinstance(question, str) else prompts.vocabulary.decode(prompt),
-        reference=" | ".join(own.references),
+        prompt=question if reward_row.prompt and isinstance(question, str) else prompts.vocabulary.decode(prompt),
+        reference=" | ".join(reward_row.references),
         best=describe(ranked[group][-1]),
         worst=describe(ranked[group][0]),
         flat_groups=spreads.count(0),

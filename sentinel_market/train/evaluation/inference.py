@@ -6,7 +6,7 @@ import heapq
 import math
 import random
 from collections import Counter
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -41,7 +41,7 @@ from sentinel_market.train.options import (
     ONLY_FOR_GRPO,
     TrainOptions,
 )
-from sentinel_market.train.output.record import RECORD_FILE, RunSources, read_record
+from sentinel_market.train.output.record import RECORD_FILE, STATE_FOLDER, RunSources, read_record
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion
@@ -140,6 +140,7 @@ def generate_text(
 def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> Evaluation:
     """Measure a model on a stream of rows. See `sentinel_market.evaluate`."""
     require_names(values, EVALUATE_OPTIONS)
+    # GRPO's options are kept apart, because `TrainOptions` refuses them without that objective.
     grpo = validate_values(TrainOptions, {name: values[name] for name in values.keys() & ONLY_FOR_GRPO})
     options = TrainOptions(**{name: values[name] for name in values.keys() - grpo})
     if options.tokens and (grpo or options.metrics or options.metric_examples):
@@ -148,7 +149,7 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     generator = _load_generator(require_model_name(model), answer_device(options))
     if options.chat_template:
         generator.tokenizer.chat_template = read_template_option(options.chat_template, generator.tokenizer)
-        generator = replace(generator)  # The encoder and the stop tokens follow the template.
+        generator = replace(generator)  # `__post_init__` derives the encoder and the stop tokens again.
     if grpo or (generator.sampling and not options.tokens):
         return _evaluate_rewards(generator, source, options, grpo)
 
@@ -171,6 +172,7 @@ class _Rows:
         self.report = DataReport(left_out=source.left_out)
         self.are_pairs = column_map.pairs
         self._options = options
+        self._num_usable = 0
         self._rows = encode_files(
             source.name, source.evaluation_files, column_map=column_map, encoder=generator.encoder, report=self.report
         )
@@ -190,6 +192,7 @@ class _Rows:
     def _read_with_progress(self) -> Iterator[EncodedRow]:
         progress = ProgressCounter("rows read", None)
         for row in self._rows:
+            self._num_usable += 1
             yield row
             progress.advance()
 
@@ -197,7 +200,7 @@ class _Rows:
         """Return the sentences on the rows that were not measured as they are."""
         notes = self.report.remarks()
         limit = self._options.metric_examples
-        if limit and limit < self.report.rows:
+        if limit and limit < self._num_usable:
             notes.append(
                 f"This is a random sample of {limit:,} of {self.report.rows:,} rows, with seed {self._options.seed}."
             )
@@ -234,7 +237,7 @@ def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions)
                 text_bytes += token_bytes[token]
             progress.advance()
     if not tokens:
-        raise ConfigError(f"every prompt is longer than {seq_len} tokens; raise --seq-len")
+        raise ConfigError(f"every prompt is longer than {seq_len} tokens; {_advise_on_length(generator, seq_len)}")
 
     notes = rows.list_notes()
     has_stopped = tokens == options.tokens
@@ -254,8 +257,12 @@ def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions)
     )
 
 
+def _advise_on_length(generator: TextGenerator, seq_len: int) -> str:
+    return "raise --seq-len" if seq_len < generator.max_length else "the model reads no more, so shorten the rows"
+
+
 def _evaluate_pairs(generator: TextGenerator, rows: _Rows, options: TrainOptions, *, folder: Path) -> Evaluation:
-    """Measure the implicit rewards of preference pairs. Truncation could remove their difference, so none is cut."""
+    """Measure the implicit rewards of preference pairs. Long pairs are dropped, as truncated answers may be equal."""
     if options.tokens:
         raise ConfigError(f"--tokens {options.tokens} cannot limit preference pairs; use --metric-examples")
     seq_len = min(options.seq_len or generator.max_length, generator.max_length)
@@ -266,7 +273,7 @@ def _evaluate_pairs(generator: TextGenerator, rows: _Rows, options: TrainOptions
         else:
             rows.report.drop(f"a side of the pair is longer than {seq_len} tokens", row.group.location)
     if not pairs:
-        raise ConfigError(f"every pair has a side of over {seq_len} tokens; raise --seq-len, or shorten the pairs")
+        raise ConfigError(f"every pair has a side of over {seq_len} tokens; {_advise_on_length(generator, seq_len)}")
 
     record = read_record(folder) if (folder / RECORD_FILE).exists() else None
     metrics, note = measure_pairs(generator, record, pairs)
@@ -279,7 +286,7 @@ def _evaluate_pairs(generator: TextGenerator, rows: _Rows, options: TrainOptions
 
 
 def _evaluate_metrics(generator: TextGenerator, rows: _Rows, options: TrainOptions) -> Evaluation:
-    """Score a greedy answer to each row against its first answer, or against the chosen answer of a pair."""
+    """Score a greedy answer to each row. The reference is the row's first answer, or a pair's chosen answer."""
     groups = []
     for row in rows.read():
         group = row.group
@@ -374,7 +381,7 @@ def _answer_and_score(
     graders: Mapping[str, Grader],
     *,
     max_tokens: int,
-    rewards: Collection[Grader] = (),
+    rewards: Sequence[Grader] = (),
     environment: LoadedEnvironment | None = None,
     group_size: int = 1,
     temperature: float = 0.0,
@@ -430,16 +437,17 @@ def _summarize_scores(groups: list[_GroupScores], rows: _Rows, notes: list[str])
 
 
 def _score_rows(
-    graders: Mapping[str, Grader], rewards: Collection[Grader], samples: list[Sample], answers: Answers
+    graders: Mapping[str, Grader], rewards: Sequence[Grader], samples: list[Sample], answers: Answers
 ) -> list[dict[str, float]]:
     """Return each answer's scores by name, the weighted sum of its `rewards`, and the batch's metrics."""
     rows: list[dict[str, float]] = [{} for _ in samples]
     for name, grader in graders.items():
         # The weighted sum is called "reward", so a function of that name gets a prefix.
         key = "rewards/reward" if rewards and name == "reward" else name
+        weight = grader.reward.weight * rewards.count(grader)  # As in training, a repeated reward adds up.
         for index, score in score_answers(grader, samples, answers).items():
             if grader in rewards:
-                rows[index]["reward"] = rows[index].get("reward", 0) + grader.reward.weight * score
+                rows[index]["reward"] = rows[index].get("reward", 0) + weight * score
             rows[index][key] = score
     return [row | answers.metrics for row in rows]
 
@@ -460,9 +468,10 @@ def _default_max_tokens(generator: TextGenerator, environment: LoadedEnvironment
 
 def _load_generator(name: str, device: str) -> TextGenerator:
     folder = expand_path(name)
-    if (folder / RECORD_FILE).exists():
+    if (folder / RECORD_FILE).exists() or (folder / STATE_FOLDER).exists():
         return TextGenerator.from_result(folder, device=device)
-    # A new adapter changes no output. With it the weights are frozen, so they stay memory-mapped and quantized.
+    # A base model gets an untrained adapter, which changes no output. Its weights then count as frozen, so they stay
+    # memory-mapped and quantized.
     model, folder = resolve_model(ModelSection(name=name))
     model = identify_weights(model)
     if not model.is_pretrained:

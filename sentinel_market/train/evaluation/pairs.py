@@ -63,7 +63,7 @@ def holds_pairs(files: list[DataFile], options: TrainOptions) -> bool:
 
 def _fail_on_read(error: ConfigError) -> Iterator[Row]:
     """Leave an error to the reader of the rows, which decides whether the file is skipped or refused."""
-    yield from ()
+    yield from ()  # As a generator, this function raises only when the rows are read.
     raise error
 
 
@@ -88,7 +88,7 @@ def measure_pairs(
     reference_weights, reference_name = _load_reference(record)
     reference = replace(generator, model=record.model, weights=reference_weights)
 
-    progress = ProgressCounter("answers", 4 * len(pairs))
+    progress = ProgressCounter("answers", 4 * len(pairs))  # Both models score both answers.
     log_probabilities = _compute_log_probabilities(generator, pairs, progress)
     rewards = beta * (log_probabilities - _compute_log_probabilities(reference, pairs, progress))
     margins = rewards[:, 0] - rewards[:, 1]
@@ -115,7 +115,7 @@ def _load_reference(record: RunRecord) -> tuple[Tensor, str]:
         weights = flatten_tensors(spec.model, adapter.tensors)
     except ConfigError:
         raise ConfigError(f"the reference model, {name}, is not on this machine; {way_out}") from None
-    # Only a run's first part started from the adapter itself, and so knows its digest.
+    # A continued run starts from a later checkpoint, so it has no digest of the adapter to compare.
     if not spec.start.steps:
         manifest = with_manifest([Checkpoint.from_weights(weights).to_bytes()])[-1]
         if digest_blob(manifest) != spec.start.checkpoint:

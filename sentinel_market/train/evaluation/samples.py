@@ -49,7 +49,8 @@ def choose_answered(model: ModelSection, samples: Sequence[Sample], options: Tra
         return []
     # The last chunk of a text can be as short as one token, so short texts come last.
     usable.sort(key=lambda sample: not sample.has_prompt and len(sample.prompt_tokens) < TEXT_PROMPT_LEN)
-    return [usable[index] for index in choose_varied([sample.answer for sample in usable], SAMPLES_SHOWN)]
+    references = [sample.answer for sample in usable]
+    return [usable[index] for index in choose_varied(references, SAMPLES_SHOWN)]
 
 
 def choose_varied(references: Sequence[str], count: int) -> list[int]:

@@ -90,7 +90,7 @@ def evaluate_result(
         start_blobs: The checkpoint from which it started, if that is not the base model. It is read only if needed.
         graders: Its rewards, which score the answers too.
         environment: Its environment, in which each answer is then a whole episode.
-        announce: It gets the lines of progress.
+        announce: Called with each line of progress.
 
     Returns:
         The answers. Without metrics there are only a few, and none if they would take long, need a download of the
@@ -126,7 +126,7 @@ def evaluate_result(
 
     metric_graders = name_graders(load_graders(options.metrics))
     all_graders = name_graders(graders) | metric_graders
-    state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
+    state = TrainerState(record.end.steps, record.end.steps)  # A reward may depend on the step, so both get the last.
     comparisons: list[AnswerComparison] = []
     metrics = []
     try:

@@ -20,6 +20,7 @@ def make_transcript(vocabulary: Vocabulary, prompt: list[int], episode: Episode,
     if tool_format is None:
         return read_completion(vocabulary.decode, prompt, episode[-1], sampling).text
     lines = []
+    # The template's text around the next given part. It depends on whether the previous turn has called a tool.
     prefix, suffix = "", tool_format.after_user
     for given, turn in zip(episode[::2], episode[1::2], strict=True):
         text = vocabulary.decode(given).removeprefix(_as_decoded(prefix)).removesuffix(_as_decoded(suffix))
@@ -31,7 +32,8 @@ def make_transcript(vocabulary: Vocabulary, prompt: list[int], episode: Episode,
         lines.append(message["content"])
         prefix, suffix = tool_format.before_user, tool_format.after_user
         for call in message.get("tool_calls", ()):
-            name, arguments = call["function"]["name"], call["function"]["arguments"]
+            name = call["function"]["name"]
+            arguments = call["function"]["arguments"]
             if isinstance(arguments, dict):
                 arguments = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
             lines.append(f"{name}({arguments})")

@@ -155,7 +155,8 @@ def read_adapter(name: str) -> Adapter:
 def _parse_config(settings: Mapping[str, Any], name: str) -> AdapterConfig:
     """Parse `adapter_config.json`. Unknown settings that are turned on are refused, as a newer `peft` may add some."""
     allowed = {"peft_type": ("LORA",), "bias": ("none",), "init_lora_weights": _PLAIN_INITIALIZATIONS}
-    for key, value in {**settings, "peft_type": settings.get("peft_type") or "unknown"}.items():
+    peft_type = settings.get("peft_type") or "unknown"  # An empty value would pass as a setting that is turned off.
+    for key, value in {**settings, "peft_type": peft_type}.items():
         if key in allowed:
             is_supported = value in allowed[key]
         else:
@@ -176,8 +177,8 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         ConfigError: There are no such settings.
     """
     tokens = adapter.config.trainable_token_indices or ()
-    lists = set(tokens.values()) if isinstance(tokens, dict) else {tokens}
-    if len(lists) > 1:
+    token_lists = set(tokens.values()) if isinstance(tokens, dict) else {tokens}
+    if len(token_lists) > 1:
         raise ConfigError(f"the adapter {adapter.name} trains other tokens in each table; {_MERGE_FIRST}")
     model = replace(
         model,
@@ -185,7 +186,7 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         lora_rank=adapter.config.r,
         lora_alpha=adapter.config.lora_alpha,
         target_modules=(),
-        trainable_tokens=lists.pop(),
+        trainable_tokens=token_lists.pop(),
     )
     # The tensors name the target modules, whatever pattern the configuration has for them.
     targets = _list_target_modules(adapter.tensors)

@@ -1,6 +1,6 @@
 """Reads and writes `blobs/` in a result folder: the checkpoint with its optimizer state.
 
-They are needed to resume training or to verify the result, but not by `transformers`.
+The blobs are needed to continue training or to verify the result, but not by `transformers`.
 """
 
 from __future__ import annotations

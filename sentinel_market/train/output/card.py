@@ -123,7 +123,8 @@ def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
 
 def _settings(record: RunRecord) -> dict[str, object]:
     spec = record.spec
-    model, training = spec.model, spec.training
+    model = spec.model
+    training = spec.training
     uses_pairs = OBJECTIVES[training.objective].uses_pairs
     rows: dict[str, object] = {
         "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
@@ -163,7 +164,7 @@ def _settings(record: RunRecord) -> dict[str, object]:
 
 
 def _format_warning(warning: str) -> str:
-    """Return a line that may come from a stranger's result as a paragraph without HTML, images or disguised links."""
+    """Return an untrusted warning as a Markdown paragraph, with its HTML, images and links escaped."""
     return "**Warning.** " + re.sub(r"([\\<\[])", r"\\\1", warning)
 
 

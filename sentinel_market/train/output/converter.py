@@ -61,7 +61,10 @@ def name_pre_tokenizer(tokenizer: Mapping[str, Any]) -> str:
     steps = [{key: value for key, value in step.items() if key != "trim_offsets"} for step in steps]
     if steps == [_BYTES] and not model["merges"]:
         steps = [_GPT_2]  # Each byte is a token, wherever the text is split.
-    return next((name for name, *settings in _PRE_TOKENIZERS if settings == [model["ignore_merges"], steps]), "")
+    for name, ignore_merges, known_steps in _PRE_TOKENIZERS:
+        if ignore_merges == model["ignore_merges"] and known_steps == steps:
+            return name
+    return ""
 
 
 def _set_vocabulary(model: Any, pre_tokenizer: str) -> None:
@@ -73,7 +76,8 @@ def _set_vocabulary(model: Any, pre_tokenizer: str) -> None:
     except (NotImplementedError, FileNotFoundError, ValueError):  # The hash is unknown, or tokenizer.model is missing.
         if not pre_tokenizer:
             sys.exit(UNKNOWN_TOKENIZER)
-        # The tokenizer's own start token and merges replace these two. llama.cpp refuses a BPE without a merge.
+        # These two are defaults, which the tokenizer's own start token and merges replace.
+        # The dummy merge is needed because llama.cpp refuses a BPE without any.
         model.gguf_writer.add_add_bos_token(False)
         model.gguf_writer.add_token_merges(["<no> <merge>"])
         model.get_vocab_base_pre = lambda _: pre_tokenizer

@@ -92,7 +92,8 @@ def _write_converter_input(target: Path, result: Path, *, chat: bool) -> None:
 
 
 def _run_converter(arguments: list[object]) -> None:
-    command = [sys.executable, "-P", "-m", name_pre_tokenizer.__module__, *map(str, arguments)]
+    converter_module = name_pre_tokenizer.__module__
+    command = [sys.executable, "-P", "-m", converter_module, *map(str, arguments)]
     finished = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if finished.returncode == 0:
         if OLLAMA_WARNING in finished.stdout:
@@ -104,7 +105,8 @@ def _run_converter(arguments: list[object]) -> None:
             "byte-level BPE that has all 256 bytes, no normalizer, and the pre-tokenizer of GPT-2, SmolLM, Llama 3 or "
             "Qwen2, such as ByteLevel(add_prefix_space=False)"
         )
-    reason = escape_controls(finished.stderr.strip().rpartition("\n")[2][:300]) or f"exit code {finished.returncode}"
+    last_line = finished.stderr.strip().rpartition("\n")[2]
+    reason = escape_controls(last_line[:300]) or f"exit code {finished.returncode}"
     error_class, _, message = reason.partition(": ")
     if error_class.endswith(PANIC_CLASS):  # The converter tokenizes a text of its own.
         raise make_tokenizer_error(message)
@@ -144,7 +146,7 @@ def _quote_for_go(text: str) -> str:
 
 
 def _translate_template(encoder: Encoder) -> str:
-    """Return the chat format as a template of Go, from the text that the Jinja template puts between messages."""
+    """Return the chat format as a Go template, from the text that the Jinja template puts between messages."""
 
     def split_prompt(*messages: Message) -> list[str]:
         text = encoder.template.render_prompt(list(messages))

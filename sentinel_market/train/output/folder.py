@@ -1,8 +1,10 @@
 """Writes the files of a result folder, which `transformers` and `peft` load without this package.
 
-All files go into a `staging_folder`, so none appears before all are complete. `run.json` comes last. A checkpoint's
-subfolder is new, unlike the user's own folder, so `atomic_folder` can rename it as a whole. A local run
-stages its files through `output.state` instead, so that it can resume after a crash.
+Files are first written to a temporary folder, so that none appears before all are complete. There are three kinds:
+
+- `staging_folder` moves the files into a folder that may exist already, with `run.json` last.
+- `atomic_folder` renames a new folder as a whole. It is for the checkpoints of a job on a network.
+- `state.RunFolder.scratch_folder` serves both purposes in a local run, which must be able to resume after a crash.
 """
 
 from __future__ import annotations
@@ -217,7 +219,8 @@ def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[R
     Returns:
         The source with the name that the model has on this machine, and the folder of its tokenizer.
     """
-    if not source.model and not spec.model.is_pretrained:  # No weights could show that the spec names the right folder.
+    # The spec's model name is untrusted, and a model without weights has no digest by which to check that folder.
+    if not source.model and not spec.model.is_pretrained:
         raise ConfigError("this machine lacks the model's configuration and tokenizer; name a copy with --base FOLDER")
     named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
     # A folder can also stand in for a model of the Hub.

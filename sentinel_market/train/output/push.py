@@ -31,7 +31,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
         public: Create a public repository, or allow an existing one to be public. Visibility is never changed.
 
     Raises:
-        ConfigError: The folder cannot be used from the Hub, the repository is public against your wish, or the Hub
+        ConfigError: The folder cannot be used from the Hub, the repository is public without `public`, or the Hub
             refuses the name or the login.
         HubUnreachableError: The Hub does not answer.
     """

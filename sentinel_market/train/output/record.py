@@ -31,7 +31,7 @@ SAMPLES_FILE: Final = "samples.jsonl"
 """Validation prompts, with the answers of the model before and after training."""
 # The majority baseline is shown only if it reaches this share.
 _NOTABLE_MAJORITY: Final = 0.1
-# Earlier results lack the fields with this mark, and their records must keep their bytes.
+# Marks the fields that older releases did not write. `verify` serializes a record again, and needs the same bytes.
 _OMIT_UNSET: Final = Field(exclude_if=operator.not_)
 _Model = TypeVar("_Model", bound=BaseModel)
 
@@ -84,7 +84,7 @@ class RunSources:
     tool_format: ToolFormat | None = None
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
-    warnings: Annotated[tuple[str, ...], Field(exclude_if=operator.not_)] = ()
+    warnings: Annotated[tuple[str, ...], _OMIT_UNSET] = ()
     is_foreign: bool = False
 
 
@@ -96,8 +96,8 @@ class TaskMetric:
         examples: The number of examples that have a score both before and after.
         total_examples: The number of examples in the validation set, or 0 if it is unknown.
         cut_off: How many of the trained model's scored answers have reached the token limit.
-        majority: The share of the examples that have the most common reference answer, or 0 if none is repeated
-            or the reward reads none.
+        majority: The share of the examples that have the most common reference answer, or 0 if no reference is
+            repeated or the reward uses no reference.
     """
 
     name: str

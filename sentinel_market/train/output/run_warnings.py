@@ -1,7 +1,9 @@
 """The warnings about a run's training. The terminal shows them, and `run.json` and the model card keep them.
 
-They follow from the run's metrics, so a resumed run and a pulled job get the same ones. Each says what was measured,
-and guesses no cause. A model card is public, so none has a path, a row of the data, or the text of an exception.
+They are derived from the run's metrics, so they need no saved state. Each says what was measured, and guesses no cause.
+A model card is public, so no warning has a path, a row of the data, or the text of an exception.
+
+A result also keeps `RunSources.warnings`, which are about its data and its starting weights.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ def list_result_warnings(record: RunRecord, metrics: Mapping[int, StepMetrics]) 
 
 
 def bound_warnings(warnings: Iterable[str]) -> tuple[str, ...]:
-    """Return warnings that may be a stranger's as a limited number of distinct, printable lines of limited length."""
+    """Deduplicate untrusted warnings, make them printable, and limit their number and length."""
     distinct = list(dict.fromkeys(warnings))
     if len(distinct) > _MAX_WARNINGS:
         kept = distinct[: _MAX_WARNINGS - 1]
@@ -115,7 +117,7 @@ def _describe_flat_step(values: StepMetrics) -> str:
 
 
 def _warn_of_entropy(by_step: Mapping[int, StepMetrics]) -> list[str]:
-    """Return a warning if the entropy has at any time been less than half of that in the run's first steps."""
+    """Return a warning if the entropy has at any time been below half of its mean in the run's first steps."""
     entropies = []
     for step, values in by_step.items():
         if "entropy" not in values:

@@ -93,7 +93,7 @@ class RunFolder:
 
     @property
     def trained_rows(self) -> Path:
-        """The folder for copies of the files of `data.trained_rows`."""
+        """The folder with the lists of rows that earlier stages trained on. See `data.trained_rows`."""
         return self._state_folder / "trained-rows"
 
     @property
@@ -124,7 +124,7 @@ class RunFolder:
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        """Keep other processes out. Raises ConfigError if one is in, or if the folder is not usable."""
+        """Lock the folder. Raises ConfigError if another process holds the lock, or if the folder is not usable."""
         self.require_usable()
         is_new = not self.path.exists()
         refusal = ConfigError(f"another process is training in {self.path}; wait for it, or name another folder")
@@ -171,7 +171,7 @@ class RunFolder:
         if state.checkpoint:
             needed.update(list_checkpoint_blobs(self._state_folder, state.checkpoint))
         if state.best:
-            with suppress(ConfigError, MalformedError):  # The disk may have been full when it was saved.
+            with suppress(ConfigError, MalformedError):  # The disk may have been full when the best was saved.
                 needed.update(list_checkpoint_blobs(self._state_folder, state.best.checkpoint))
         for path in list(blobs_folder.glob("*")):
             if path.name not in needed:
@@ -204,7 +204,8 @@ class RunFolder:
             if os.path.lexists(self.path / name):
                 raise ConfigError(f"the result would overwrite {self.path / name}; move that elsewhere")
         _sync_files(written)
-        # The names are saved first, so that a resumed run can delete a result of which only a part has arrived.
+        # The names are saved first, so that a resumed run can delete a partly moved result.
+        # The samples are listed too, because the evaluation adds them later.
         self.save(state.model_copy(update={"result_names": (*names, SAMPLES_FILE)}))
         for name in names:
             (written / name).replace(self.path / name)
@@ -258,4 +259,4 @@ def _delete(path: Path) -> None:
 def _sync_files(folder: Path) -> None:
     """Flush a folder to the disk, so that a power cut cannot empty it after an older copy has been deleted."""
     for path in (folder, *folder.rglob("*")):
-        sync_directory(path)  # It flushes a file as well.
+        sync_directory(path)  # Despite its name, this also works on a file.

@@ -122,6 +122,6 @@ def _compare_settings(path: Path, expected: Mapping[str, Any], folder_key: str =
             # The base's folder differs between machines. But peft could take a relative path for a model on the Hub.
             matches = Path(str(settings.get(key))).is_absolute()
         else:
-            matches = settings.get(key, ...) == expected.get(key, ...)
+            matches = key in settings and key in expected and settings[key] == expected[key]
         if not matches:
             yield f"{path.name}: {key} is not as the run has it"

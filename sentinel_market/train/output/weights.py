@@ -99,7 +99,8 @@ def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> It
             owner = owner.removesuffix(".base_layer")
             layer = transformer.get_submodule(owner)
             if kind == getattr(layer, "parameter_name", "weight"):
-                down, up = (trained[_name_in_file(model, f"{owner}.{part}.weight")] for part in ("lora_A", "lora_B"))
+                down = trained[_name_in_file(model, f"{owner}.lora_A.weight")]
+                up = trained[_name_in_file(model, f"{owner}.lora_B.weight")]
                 _merge_adapter(model, layer, weight, down=down, up=up)
         yield saved, weight
 
@@ -199,7 +200,8 @@ def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Te
     shard: dict[str, Tensor] = {}
 
     def save_shard() -> None:
-        file = f"model-{len(set(weight_map.values())) + 1:05}.safetensors"
+        num_saved = len(set(weight_map.values()))
+        file = f"model-{num_saved + 1:05}.safetensors"
         _save(folder / file, shard)
         weight_map.update(dict.fromkeys(shard, file))
         shard.clear()

@@ -2,7 +2,9 @@
 
 The weights and the optimizer state are kept, and the learning rate goes on from where it was. So does the position in
 the data, except in a *second stage*, which has other data, another sequence length, or more tokens than the earlier
-budget. Each option's `inherit` says whether it is kept too.
+budget. Such a stage of training has nothing to do with a pipeline stage.
+
+Each option's `inherit` says whether the new run keeps the earlier value.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         best: Take the checkpoint with the best validation result instead of the last one.
 
     Raises:
-        ConfigError: The folder is damaged, or that of its base model has changed.
+        ConfigError: The folder is damaged, or the base model's folder has changed.
     """
     if best and read_record(folder).has_best:
         folder = folder / BEST_FOLDER
@@ -118,6 +120,7 @@ def prepare_continuation(
         ConfigError: No steps remain, an option is wrong or cannot change, or the data is missing or has changed.
     """
     spec = earlier.spec
+    # For the length and the schedule, None means "unchanged".
     changes = {name: value for name, value in changes.items() if value is not None or name not in _SCHEDULE_OPTIONS}
     data = changes.pop("data", None)
     changes = validate_values(options_class, changes)
@@ -150,7 +153,9 @@ def prepare_continuation(
         shape = run.request.shape
         budget_sequences = (options.tokens or 0) // shape.mean_length
         end = start.sequences + (wanted_sequences or budget_sequences)
-        if earlier.source.fills_budget and changes.keys() & LENGTH_OPTIONS and end > shape.sequences:
+        has_new_length = any(name in changes for name in LENGTH_OPTIONS)
+        # If the earlier run read only a part of its sources, a longer run reads on instead of repeating that part.
+        if earlier.source.fills_budget and has_new_length and end > shape.sequences:
             with suppress(ConfigError):  # Without the sources, the run repeats its data, and `complete_plan` warns.
                 run = prepare_stage()
     if run.report:  # Only data that was prepared anew has a report.
@@ -288,12 +293,12 @@ def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> Sampl
 def _inherit_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dict[str, Any]:
     """Return the earlier run's options that this run inherits, as far as `options_class` has them."""
     resolved = _flatten(earlier.spec)
+    values_by_rule = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
     inherited = {}
     for name, declared in get_options(options_class).items():
-        values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
         # Skip values that are invalid as options, such as token ids or 0 sequences. The model and the data imply them.
         with suppress(KeyError, ConfigError):
-            inherited[name] = declared.validate(values[declared.inherit][name])
+            inherited[name] = declared.validate(values_by_rule[declared.inherit][name])
     return inherited
 
 

@@ -101,12 +101,14 @@ def prepare_data(
     if tokenizer_size > model.vocab_size:
         # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
         # an id that the model lacks. Reading the data back checks for such ids.
-        corpus, sizes = prepared.corpus, {"seq_len": prepared.corpus.seq_len, "vocab_size": model.vocab_size}
+        corpus = prepared.corpus
+        sizes = {"seq_len": corpus.seq_len, "vocab_size": model.vocab_size}
         read_shard = make_shard_reader(open_local_shards(corpus), **sizes)
         try:
             Corpus.from_bytes(corpus.to_bytes(), **sizes, num_shards=len(corpus.shards))
-            for digest in () if dry_run else corpus.shards:
-                read_shard(digest)
+            if not dry_run:
+                for digest in corpus.shards:
+                    read_shard(digest)
         except ConfigError:
             advice = "use the model's own tokenizer" if model.is_pretrained else "raise vocab_size in its config.json"
             raise ConfigError(
@@ -121,8 +123,9 @@ def _load_or_prepare(
 ) -> PreparedData:
     sources = open_sources(data)
     validation = settings.split.validation
-    names_data = parse_share(validation) is None and get_data_name(validation)
-    path = cache.find_result(sources + (open_sources(validation) if names_data else []), tokenizer, settings)
+    has_validation_data = parse_share(validation) is None and get_data_name(validation)
+    validation_sources = open_sources(validation) if has_validation_data else []
+    path = cache.find_result(sources + validation_sources, tokenizer, settings)
     kept: PreparedData | None = cache.load(path) if path else None
     if kept and (dry_run or _has_sound_files(kept.corpus)):
         return kept
@@ -130,7 +133,8 @@ def _load_or_prepare(
         return estimate
     prepared = prepare(data, tokenizer, settings)
     is_large = prepared.corpus.shards or prepared.report.tokens > SAMPLE_TOKENS
-    if path and is_large and prepared.report.knows_earlier_rows:  # Otherwise a restored list would change the data.
+    # If an earlier stage's list of trained rows is missing, the result would be stale once that list is restored.
+    if path and is_large and prepared.report.knows_earlier_rows:
         cache.save(path, prepared)
     return prepared
 

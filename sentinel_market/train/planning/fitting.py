@@ -94,12 +94,13 @@ def draft_specs(
 def _fit_waves(spec: TrainSpec, machines: Sequence[Hardware], given_size: int | None) -> TrainSpec:
     """Return the spec with its `wave_size` and `stores_codes`.
 
-    Stored codes speed up sampling, but leave less memory for a wave. They are chosen if the given wave size still fits,
-    or by default if they shrink a wave by at most half.
+    Codes are the portable class's rounded base weights. Storing them speeds up sampling, but leaves less memory for a
+    wave. They are stored if the given wave size still fits, or by default if they shrink a wave by at most half.
     """
     stored = with_sampling(spec, stores_codes=True)
     on_the_fly = with_sampling(spec, stores_codes=False)
-    needed = min(given_size or choose_wave_size(on_the_fly, machines) / 2, spec.training.batch_size)
+    acceptable_size = given_size or choose_wave_size(on_the_fly, machines) / 2
+    needed = min(acceptable_size, spec.training.batch_size)
     codes_fit = all(_max_wave_size(stored, machine) >= needed for machine in machines)
     spec = stored if codes_fit else on_the_fly
     return with_sampling(spec, wave_size=given_size or choose_wave_size(spec, machines))
@@ -108,12 +109,13 @@ def _fit_waves(spec: TrainSpec, machines: Sequence[Hardware], given_size: int | 
 def choose_wave_size(spec: TrainSpec, machines: Sequence[Hardware]) -> int:
     """Return the size that splits a step into the fewest waves that fit all machines, as evenly as possible."""
     batch_size = spec.training.batch_size
-    num_waves = math.ceil(batch_size / min(_max_wave_size(spec, machine) for machine in machines))
+    largest_wave = min(_max_wave_size(spec, machine) for machine in machines)
+    num_waves = math.ceil(batch_size / largest_wave)
     return math.ceil(batch_size / num_waves)
 
 
 def _max_wave_size(spec: TrainSpec, machine: Hardware) -> int:
-    """Return the most completions of a step that a machine can sample together. Only stored codes can make it 0."""
+    """Return how many completions of a step a machine can sample together. Only stored codes can make it 0."""
 
     def needed_bytes(wave_size: int, **changes: bool) -> int:
         changed = with_sampling(spec, wave_size=wave_size, **changes)

@@ -39,7 +39,7 @@ _MICROBATCH_TOKENS: Final = 1024
 _PORTABLE_MICROBATCH_TOKENS: Final = 2048
 """The fewest tokens of a portable microbatch. With fewer, a GPU runs the kernels faster than Python launches them."""
 OVERHEAD_SHARE: Final = 0.1
-"""Decoding, the optimizer, and a pipeline's bubble and link may each add this much to a step."""
+"""Dequantizing, the optimizer, and a pipeline's bubble and link may each add this much to a step."""
 _LOCAL_STEPS: Final = (100, 50, 25, 10, 5)
 """The default steps in a round of a local run. They divide the usual intervals of checkpoints and evaluations."""
 _MIN_ROUNDS: Final = 6
@@ -138,7 +138,7 @@ def choose_local_steps(workload: Workload, data: DataShape, options: TrainOption
     """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
     if workload.inner_optimizer != "muon" or options.objective != "sft" or workload.parallelism.stages > 1:
         return 1
-    draft = plan_training(replace(workload, local_steps=2), data, options)
+    draft = plan_training(replace(workload, local_steps=2), data, options)  # 2 is the shortest round of local steps.
     step_tokens = draft.batch_size * workload.model.seq_len
     min_rounds = MIN_SWARM_ROUNDS if options.replicas > 1 else _MIN_ROUNDS
     longest_round = min(draft.steps / options.replicas / min_rounds, MAX_UPDATE_TOKENS / step_tokens)
@@ -194,12 +194,12 @@ def plan_training(
     """
     batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
     num_sequences = _count_rows(data, options) * (workload.sampling.group_size if workload.sampling else 1)
-    # The data ends at a budget of tokens, so a further step would repeat some.
+    # With --tokens, the data ends at that budget, so rounding up would repeat some of it.
     rounding = math.floor if options.tokens else math.ceil
     devices = workload.parallelism.devices
     steps_per_replica = max(1, rounding(num_sequences / batch_size / options.replicas / devices))
     steps = options.steps or options.replicas * steps_per_replica
-    # Devices warm up for as long as the same number of replicas would.
+    # The warm-up is a tenth of all batches, so that D devices warm up for as long as D replicas would.
     warmup_batches = steps * devices // 10
     warmup_steps = min(100 * options.replicas, math.ceil(warmup_batches / devices))
     learning_rate = options.learning_rate or choose_learning_rate(workload)

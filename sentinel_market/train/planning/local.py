@@ -99,12 +99,12 @@ def local_devices(options: TrainOptions) -> tuple[str, ...]:
 
 
 def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, max_threads: int = 0) -> LocalPlan:
-    """Choose the spec for this machine, which is measured once a process.
+    """Choose the spec for this machine, which is measured once per process.
 
     Args:
         training: The hyperparameters of an interrupted run, which are then not chosen again. Only the precision
             follows the device.
-        max_threads: The CPU threads of an interrupted run, or 0. Using more would change its bits.
+        max_threads: The CPU threads of an interrupted run, or 0. More threads would change the rounding.
 
     Raises:
         UserError: The run does not fit the free memory, or its options contradict each other.
@@ -125,8 +125,9 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, m
     if is_cpu(device):  # The processes share the cores on which the speed was measured.
         hardware = hardware.model_copy(update={"fp32_flops": hardware.fp32_flops // len(devices)})
     workload = _fit(spec, hardware, device)
-    if 2 * memory.kept_layers * spec.parallelism.stages > spec.model.num_layers:
-        # The estimate recomputes either all layers or none, and none is closer.
+    # The estimate assumes that either all layers or no layers are recomputed, so take the closer case.
+    total_kept_layers = memory.kept_layers * spec.parallelism.stages
+    if total_kept_layers > spec.model.num_layers / 2:
         workload = replace(workload, activation_checkpointing=False)
     warnings = (*check_precision(workload), *check_intervals(spec.training.local_steps, run.request.options))
     plan = complete_plan(replace(run, warnings=run.warnings + warnings), spec)
@@ -235,7 +236,7 @@ def _choose_spec(
         for spec in specs:
             plans = list_local_plans(spec, on_gpu=hardware.has_gpu)
             if not may_stream:
-                plans = plans[:1]
+                plans = plans[:1]  # The first plan keeps all layers resident.
             memory = _choose_memory(spec, plans, hardware, device=device)
             shortage = find_memory_shortage(spec, memory, hardware)
             if shortage is None:

@@ -69,7 +69,7 @@ class TrainRequest:
 
     Attributes:
         start: The checkpoint of the run that this one continues. It is empty for a new run.
-        lengths: `Sequences.lengths` of the training and the validation part. Without them, `data` is kept as it is.
+        lengths: `Sequences.lengths` of the training and the validation set, which `to_spec` summarizes in `data`.
     """
 
     model: ModelSection
@@ -117,6 +117,7 @@ class PreparedRun:
         samples: Validation prompts with their answers. A continued run has them only for its metrics.
         graders: The rewards with the user's own functions, which a local run calls.
         environment: The environment and the tools of an agent, if the run has any.
+        warnings: The warnings that the plan's summary shows. The result keeps only `source.warnings`.
     """
 
     request: TrainRequest

@@ -64,7 +64,8 @@ def prepare_run(
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
     """
-    parse_share(options.validation)  # A wrong fraction or function is reported before the first download.
+    # These four calls report a wrong fraction or function before the first download.
+    parse_share(options.validation)
     environment = load_environment(options.environment_factory, options.tools)
     graders = load_rewards(options.rewards, environment)
     load_graders(options.metrics)
@@ -105,7 +106,7 @@ def prepare_run(
         sampling=make_sampling(),
         dry_run=dry_run,
     )
-    sampling = make_sampling(tool_format=prepared.tool_format)
+    sampling = make_sampling(tool_format=prepared.tool_format)  # The format is known only after reading the data.
     corpus = prepared.corpus
     tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
     model = replace(model, trainable_tokens=tokens)
@@ -139,6 +140,7 @@ def prepare_run(
         options=get_inheritable(options),
         warnings=(*prepared.report.warnings(is_public=True), *adapter_warnings),
     )
+    # The spec gets only a folder's name. Its path stays in `source`.
     model = replace(model, name=model.name if model.is_on_hub else Path(model.name).name, seq_len=corpus.seq_len)
     data_file = corpus.to_bytes()
     return PreparedRun(
@@ -222,7 +224,7 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
     uses_lora = options.method == "lora" or OBJECTIVES[options.objective].needs_whole_model
     adapts = options.adapter or options.target_modules or options.trainable_tokens or options.quantization == "nf4"
     if not model.is_pretrained and (uses_lora or adapts):
-        require_full_training(model, pretrained=False)  # Otherwise the advice below would lead to that error.
+        require_full_training(model, pretrained=False)  # Don't advise --method full if that would fail too.
         raise ConfigError(
             f"{name} has no weights, which LoRA, DPO, GRPO and quantization need; use a pretrained model, "
             "or train it from random weights with --method full and none of their options"

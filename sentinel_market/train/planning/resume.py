@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.engine.config.fields import get_options
+from sentinel_market.engine.config.rewards import as_reward
 from sentinel_market.engine.config.spec import TrainingSection, TrainSpec
 from sentinel_market.engine.models.base_model import identify_weights
 from sentinel_market.train.options import TrainOptions
@@ -23,6 +24,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import escape_controls
 
+# Two keys of `describe_command`. An error shows a key after the words "an unfinished run with".
 _DATA: Final = "other data"
 _MODEL_SETTINGS: Final = "another configuration of the model"
 _COVERED_BY_DIGESTS: Final = ("adapter", "revision")
@@ -84,7 +86,8 @@ def read_own_state(folder: RunFolder, run: PreparedRun) -> RunState | None:
 def describe_command(run: PreparedRun) -> dict[str, Any]:
     """Return, as JSON, what must be unchanged for a command to resume a run. It has no path and no planner's choice.
 
-    Each key is a flag, or the words with which an error names a difference.
+    Each key is a flag, or a phrase such as "other data" for the error message. The keys are saved in `state.json`, so
+    rewording one stops interrupted runs from resuming.
     """
     request = run.request
     declared = get_options(TrainOptions)
@@ -93,6 +96,9 @@ def describe_command(run: PreparedRun) -> dict[str, Any]:
     for name, value in request.options.result_values().items():
         if name in given and name not in _COVERED_BY_DIGESTS:
             command[declared[name].flag] = value
+    if "rewards" in given:  # On another machine, a reward's file may be in another folder.
+        rewards = map(as_reward, request.options.rewards)
+        command["--reward"] = [str(replace(reward, file=Path(reward.file).name)) for reward in rewards]
 
     model = request.model
     if model.digest == PENDING_DIGEST:
@@ -103,7 +109,7 @@ def describe_command(run: PreparedRun) -> dict[str, Any]:
     if run.adapter:
         weights = flatten_tensors(request.model, run.adapter.tensors)
         command["another --adapter"] = digest_blob(weights.numpy().tobytes())
-    if run.environment:  # Only its names count, so that the run resumes after a correction.
+    if run.environment:  # Only names are compared, so that the run resumes after the user has fixed the code.
         command["other tools or another environment"] = str(run.environment.spec)
     command[_DATA] = [request.data.digest, request.data.reward_digest]
     command[_MODEL_SETTINGS] = asdict(replace(request.model, name="", revision="", digest=""))

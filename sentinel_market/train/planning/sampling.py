@@ -62,10 +62,10 @@ def reload_code(
 
     if all(as_reward(entry).is_python for entry in rewards):
         functions = iter(rewards)
-        rewards = [
-            *(next(functions, reward) if reward.is_python else reward for reward in sampling.rewards),
-            *functions,
-        ]
+        replaced: list[object] = []
+        for reward in sampling.rewards:
+            replaced.append(next(functions, reward) if reward.is_python else reward)
+        rewards = [*replaced, *functions]  # Any functions that are left over come last.
     graders = load_rewards(rewards, environment)
     for grader in graders:
         if grader.reward.is_python and not (grader.function or grader.reward.is_get_reward):
@@ -97,11 +97,12 @@ def plan_sampling(
     encoder = Encoder(tokenizer)
     call_ends = encoder.call_end_ids if tool_format else []
     ends = dict.fromkeys([encoder.end_of_answer_id, encoder.end_id, *call_ends, *saved_stop_ids(folder)])
+    stop_tokens = [token for token in ends if token < model.vocab_size]
     return SamplingSection(
         group_size=options.group_size,
         temperature=options.temperature,
         max_tokens=given_or(options.max_tokens, DEFAULT_EPISODE_TOKENS if environment else DEFAULT_MAX_TOKENS),
-        stop_tokens=tuple(sorted([token for token in ends if token < model.vocab_size][:_MAX_STOP_TOKENS])),
+        stop_tokens=tuple(sorted(stop_tokens[:_MAX_STOP_TOKENS])),
         rewards=tuple(grader.reward for grader in graders),
         environment=environment.spec if environment else None,
         max_tool_calling_iterations=options.max_tool_calling_iterations if environment else None,

@@ -90,10 +90,10 @@ def _describe_training(plan: TrainPlan) -> list[str]:
     if sampling:
         examples = f"{format_count(rows, 'prompt')} with {sampling.group_size} completions each"
     epochs = training.steps * rows / shape.sequences
-    read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
-    # A training set that ends at the budget is always read once, however much of the user's data that is.
-    read = "" if plan.report and plan.report.fills_budget else f" ({read})"
-    sentences = [f"{format_count(training.steps, 'step')} of {examples}{read}."]
+    coverage = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
+    # Data that was cut at the token budget always makes one epoch, which says nothing about the whole dataset.
+    coverage = "" if plan.report and plan.report.fills_budget else f" ({coverage})"
+    sentences = [f"{format_count(training.steps, 'step')} of {examples}{coverage}."]
     if not sampling:
         tokens = size * shape.mean_length
         sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")

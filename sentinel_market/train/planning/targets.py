@@ -18,7 +18,7 @@ _ALL_LINEAR: Final = "all-linear"
 def with_target_modules(model: ModelSection, names: Sequence[str]) -> ModelSection:
     """Return the normalized model with these targets. Raises ConfigError if it lacks one of them."""
     targets = set(names) - {_ALL_LINEAR}
-    # A model without targets adapts every linear layer that it can. So those need names only beside other targets.
+    # Empty targets already mean all linear layers, so `all-linear` is expanded only if other targets are named too.
     if _ALL_LINEAR in names and targets and model.is_lora:
         default = normalize_architecture(replace(model, target_modules=()))
         targets.update(get_meta_model(default).peft_config["default"].target_modules)

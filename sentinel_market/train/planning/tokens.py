@@ -1,7 +1,7 @@
 """Chooses the tokens whose rows of the embedding and the head are trained together with the adapters.
 
-A base model may never have seen the token that ends a turn in its chat template. Its row of the head is then almost
-equal to the rows of other unused tokens. LoRA alone cannot make the model prefer it, so the tuned model never stops.
+A base model may never have seen the token that ends a turn in its chat template. That token's row of the LM head is
+then almost equal to those of other unused tokens. LoRA alone cannot single the token out, so the model never stops.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from sentinel_market.engine.corpus.markers import CHANNEL, END, MESSAGE, THINK_BLOCKS
 
 PROMPT_END_TOKENS: Final = 64
-"""This many last tokens of a prompt show whether it has opened a thought."""
+"""The number of tokens at the end of a prompt that are searched for an open think block."""
 # This matches the end of a prompt that has opened a think block or a channel.
 _OPENED: Final = re.compile(r"(<think>|\[THINK\]|<\|channel>(thought)?|<\|channel\|>\w+<\|message\|>)\s*\Z", re.ASCII)
 

@@ -19,14 +19,15 @@ from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.rewards.calls import CallError, check_scores
 from sentinel_market.train.rewards.concurrency import BatchScheduler, EpisodeExecutor
 from sentinel_market.train.rewards.functions import (
-    USER_ERRORS,
     describe_function,
     explain_exception,
+    keep_working_directory,
     warn_when_slow,
 )
 from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.train.rewards.retries import call_with_retries, is_overloaded, is_transient
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.interrupts import reraise_interrupts
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +130,7 @@ class EpisodeEnvironment:
             if hasattr(type(self.instance), "close"):
                 self._call(self.instance.close)
         except RewardError as error:
-            if self._was_reset:  # Otherwise `close` may only miss what `reset` opens.
+            if self._was_reset:  # Before `reset`, `close` may fail just because nothing is open yet.
                 logger.warning("%s", error)
         finally:
             self.executor.shutdown()
@@ -140,7 +141,9 @@ class EpisodeEnvironment:
             self.is_done = self.executor.run_function(partial(_read_done, self.instance))
         except CallError as failure:
             raise self._explain(type(self.instance), failure) from None
-        except USER_ERRORS as error:
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
             failure_in_class = explain_exception(type(self.instance), error)
             raise self._explain(type(self.instance), failure_in_class) from error
         return self.is_done
@@ -154,7 +157,9 @@ class EpisodeEnvironment:
             try:
                 # A tool can have side effects, so only a request that the service has turned down is repeated.
                 return _as_reply(call_with_retries(partial(self._run, tool, **arguments), is_overloaded))
-            except USER_ERRORS as error:
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:
                 problem = str(error)
                 if isinstance(error, MemoryError | SystemExit) or problem.startswith(_THREAD_ERRORS):
                     raise self._explain(tool, explain_exception(tool, error)) from error
@@ -164,14 +169,16 @@ class EpisodeEnvironment:
         return _as_reply({"error": problem})
 
     def _check_call(self, name: str, arguments: object, position: int) -> str:
-        """Return the problem with a call, or "". Python's own messages differ between its versions."""
+        """Return the problem with a call, or "". The text of a TypeError would depend on the version of Python."""
         schema = self.parameters.get(name)
         if schema is None:
             return f"Tool {name} not found."
         if position >= MAX_CALLS_PER_TURN:
             return f"A turn can have at most {MAX_CALLS_PER_TURN} calls."
         names = schema["properties"].keys()
-        if not isinstance(arguments, dict) or not set(schema.get("required", ())) <= arguments.keys() <= names:
+        required = set(schema.get("required", ()))
+        has_valid_arguments = isinstance(arguments, dict) and required <= arguments.keys() <= names
+        if not has_valid_arguments:
             return f"Tool {name} takes the arguments ({', '.join(names)})."
         return ""
 
@@ -184,12 +191,14 @@ class EpisodeEnvironment:
     def _call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         try:
             return call_with_retries(partial(self._run, function, *args, **kwargs), is_transient)
-        except USER_ERRORS as error:
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
             raise self._explain(function, explain_exception(function, error)) from error
 
     def _run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         def call() -> Any:
-            with warn_when_slow(function, [self.row], role=_ROLE):
+            with reraise_interrupts(), warn_when_slow(function, [self.row], role=_ROLE):
                 return function(*args, **deepcopy(kwargs))
 
         result = self.executor.run_function(call)
@@ -254,6 +263,11 @@ class EnvironmentBatch:
     def _run(self, calls: Mapping[EpisodeEnvironment, Callable[[], object]]) -> list[Any]:
         if self._is_closed:
             raise RewardError("the environments of these episodes are closed")
+        # The instances close first, because `close` may delete files by their relative paths.
+        with keep_working_directory("the environment or a tool", before_restoring=self.close):
+            return self._run_or_close(calls)
+
+    def _run_or_close(self, calls: Mapping[EpisodeEnvironment, Callable[[], object]]) -> list[Any]:
         stdout = sys.stdout
         limit = self._scheduler.concurrency.limit
         # A higher limit saves time only if some episodes have to wait for a slot.

@@ -42,7 +42,7 @@ def score_builtin(reward: Reward, completion: Completion, references: Sequence[s
     answer = _find_answer(reward, completion.answer)
     if not answer or (reward.kind == "length" and not completion.finished):
         return 0.0
-    if 0 < reward.max_chars < len(answer):
+    if 0 < reward.max_chars < len(answer):  # A `max_chars` of 0 means no limit.
         return reward.max_chars / len(answer)
     compare = _COMPARISONS.get(reward.kind)
     if compare is None:

@@ -47,7 +47,7 @@ class CallError(Exception):
 
 
 def make_keywords(rows: Sequence[RewardRow], completions: Sequence[Completion]) -> Keywords:
-    """Return TRL's keywords that have a cell for each completion."""
+    """Return TRL's keywords whose value is a list with one item per completion."""
     keywords: Keywords = {}
     for name in _column_names(rows):
         keywords[name] = [row.columns.get(name) for row in rows]

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 _NOTABLE_WAIT_SECONDS: Final = 5.0
 _LOOP_LOCK: Final = threading.Lock()
-_GLOBAL_RANDOM: Final[random.Random] = vars(random)["_inst"]
+_GLOBAL_RANDOM: Final[random.Random] = vars(random)["_inst"]  # The generator behind `random.choice` and the like.
 _episode_random = ContextVar("episode_random", default=_GLOBAL_RANDOM)
 
 
@@ -46,14 +46,14 @@ def _call_random(name: str, *args: Any, **kwargs: Any) -> Any:
 
 @dataclass(frozen=True)
 class Concurrency:
-    """The most episodes of a batch that run code at once, and whether their plain functions overlap too."""
+    """How many episodes of a batch may run code at once, and whether non-async functions run in parallel threads."""
 
     limit: int = 1
     uses_threads: bool = False
 
 
 class WaitMeter:
-    """Warns once if a run spends most of its time on waits that could overlap."""
+    """Warns once if a run spends most of its time waiting for episodes that could run concurrently."""
 
     def __init__(self) -> None:
         self._first_start: float | None = None
@@ -149,7 +149,7 @@ class EpisodeExecutor:
             threading.Thread(target=self._serve_actions, name="episode", daemon=True).start()
 
     def submit(self, action: Callable[[], object]) -> Future[Any]:
-        """Start an action, such as answering a turn, after all earlier ones. Without a thread, it raises at once."""
+        """Start an action, such as answering a turn, after all earlier ones. Without a thread, it runs inline."""
         future: Future[Any] = Future()
         if self._has_thread:
             self._actions.put((action, future))
@@ -211,7 +211,7 @@ def _get_event_loop() -> asyncio.AbstractEventLoop:
     All calls share it, because an async HTTP client is tied to one loop. It needs its own thread, because a notebook
     already runs a loop in the main thread, and because a connection must answer its pings while the model samples.
     """
-    with _LOOP_LOCK:  # Several episodes may ask first.
+    with _LOOP_LOCK:  # `cache` alone would let two threads each start a loop.
         return _start_event_loop()
 
 

@@ -13,11 +13,7 @@ from typing import Any, Final
 from sentinel_market.engine.config.environment import Environment
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.corpus.reward_rows import RewardRow
-from sentinel_market.train.rewards.batches import (
-    RESERVED_METHODS,
-    EnvironmentBatch,
-    EpisodeEnvironment,
-)
+from sentinel_market.train.rewards.batches import RESERVED_METHODS, EnvironmentBatch, EpisodeEnvironment
 from sentinel_market.train.rewards.concurrency import BatchScheduler, Concurrency, WaitMeter, redirect_random
 from sentinel_market.train.rewards.functions import (
     describe_function,
@@ -122,9 +118,10 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
 
 
 def _make_instance(factory: Callable[[], object]) -> Any:
-    """Return an instance that is closed already. Raises RewardError."""
-    environment = LoadedEnvironment(Environment(), factory, {})
-    with closing(environment.start([RewardRow()], [0])) as batch:
+    """Create an instance and close it, so that its methods can be inspected. Raises RewardError."""
+    # A batch of one dummy episode gives the factory the same retries and error messages as in training.
+    environment = LoadedEnvironment(spec=Environment(), factory=factory, functions={})
+    with closing(environment.start(rows=[RewardRow()], seeds=[0])) as batch:
         return batch.episodes[0].instance
 
 

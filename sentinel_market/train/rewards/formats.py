@@ -77,13 +77,14 @@ def _split_tagged_calls(answer: str, tool_format: ToolFormat) -> tuple[str, list
 
 
 def _load_xml(body: str, string_parameters: set[str]) -> dict[str, Any] | None:
-    """Return the name and the arguments in `<function=NAME><parameter=KEY>VALUE</parameter>...`, if it is that."""
+    """Parse `<function=NAME><parameter=KEY>VALUE</parameter>...`. Return None if the body has another form."""
     name = re.match(r"\s*<function=([^\n>]{1,256})>", body)
     if not name:
         return None
     arguments = {}
     for parameter in body.split("</parameter>")[:-1]:
-        key, _, value = parameter.partition("<parameter=")[2].partition(">")
+        _, _, key_and_value = parameter.partition("<parameter=")
+        key, _, value = key_and_value.partition(">")
         arguments[key] = value.removeprefix("\n").removesuffix("\n")  # Code must keep its indentation.
         if f"{name[1]}.{key}" not in string_parameters:
             with suppress(ValueError):  # The tool then gets the text, as in TRL.
@@ -92,7 +93,7 @@ def _load_xml(body: str, string_parameters: set[str]) -> dict[str, Any] | None:
 
 
 def _as_call(function: object, arguments_key: str = "arguments") -> dict[str, Any]:
-    """Return an entry of `tool_calls`. Arguments that are no object stay, and fail when the tool is called."""
+    """Return an entry of `tool_calls`. Non-dict arguments are passed through, and fail when the tool is called."""
     match function:
         case {"name": str(name), **others}:
             return {"type": "function", "function": {"name": name, "arguments": others.get(arguments_key) or {}}}

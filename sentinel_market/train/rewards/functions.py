@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import logging
+import os
 import re
 import signal
 import sys
@@ -35,17 +35,17 @@ from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.modules import import_file, imported_files
 from sentinel_market.train.rewards.retries import call_with_retries, is_transient
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.interrupts import reraise_interrupts
 from sentinel_market.utils.text import shorten
 
 logger = logging.getLogger(__name__)
 
-USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 _THREAD_ADVICE: Final = (
     "Async code runs in a background thread, and so does all code if you raise `max_concurrency`. Use a plain "
     "function with `max_concurrency = 1`, or open SQLite with check_same_thread=False"
 )
 _SLOW_SECONDS: Final = 60.0
-"""The duration of a call after which the user is warned. It may rightly be slow, so it is not stopped."""
+"""The duration of a call after which the user is warned. The call is not stopped, because it may just be slow."""
 
 
 def load_function(path: Path, name: str) -> Callable[..., Any]:
@@ -59,14 +59,18 @@ def load_function(path: Path, name: str) -> Callable[..., Any]:
     except OSError as error:
         raise RewardError(f"cannot read the file {path} ({error.strerror}): check its path") from None
     resolved = path.resolve()
-    try:
-        namespace = vars(import_file(resolved, content))
-    except (Exception, SystemExit) as error:
-        raise _explain_import(resolved, error) from error
+    with keep_working_directory(f"importing {path}"):
+        try:
+            namespace = vars(import_file(resolved, content))
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            raise _explain_import(resolved, error) from error
     function: Callable[..., Any] | None = namespace.get(name)
     if not callable(function):
-        own = [n for n, value in namespace.items() if getattr(value, "__module__", "") == namespace["__name__"]]
-        way_out = f"choose one of {shorten(', '.join(own))}" if own else "define it at the top level"
+        module_name = namespace["__name__"]
+        defined = [key for key, value in namespace.items() if getattr(value, "__module__", "") == module_name]
+        way_out = f"choose one of {shorten(', '.join(defined))}" if defined else "define it at the top level"
         raise RewardError(f"{path} has no function or class {name!r}: {way_out}")
     return function
 
@@ -126,6 +130,7 @@ def call_function(
     keywords = make_keywords(rows, completions)
     environments = _WatchedList()
 
+    @reraise_interrupts()
     def attempt(indices: Sequence[int]) -> object:
         copies: dict[str, Any] = {}
         for name, cells in keywords.items():
@@ -150,12 +155,12 @@ def call_function(
             if len(indices) < len(rows):  # The search for a failing row does not wait for a service.
                 return check_scores(attempt(indices), len(indices))
             return check_scores(call_with_retries(partial(attempt, indices), is_transient), len(rows))
-        except CallError:
+        except (CallError, KeyboardInterrupt):
             raise
-        except USER_ERRORS as error:
+        except BaseException as error:  # The timeouts and the panics of some libraries do not derive from Exception.
             raise explain_exception(function, error, environments.position) from error
 
-    with caller_settings(), warn_when_slow(function, rows):
+    with caller_settings(), keep_working_directory(describe_function(function)), warn_when_slow(function, rows):
         try:
             return score(range(len(rows))) if rows else []
         except CallError as failure:
@@ -166,7 +171,7 @@ def call_function(
 
 
 def _log_nothing(*_args: object, **_kwargs: object) -> None:
-    """Stand for TRL's loggers. Unlike a lambda, it can be sent to a process pool with the other keywords."""
+    """Stand in for TRL's loggers. Unlike a lambda, it can be sent to a process pool with the other keywords."""
 
 
 class _WatchedList(UserList[Any]):
@@ -197,6 +202,37 @@ def explain_exception(function: Callable[..., Any], error: BaseException, index:
     needs_other_thread = re.search("main thread|same thread|threaded environment", str(error))
     advice = f". {_THREAD_ADVICE}" if needs_other_thread else ""
     return CallError(f"raised {_describe_error(error)}{advice}", line, index=index)
+
+
+@contextmanager
+def keep_working_directory(culprit: str, *, before_restoring: Callable[[], None] | None = None) -> Iterator[None]:
+    """If the block leaves the process in another working directory, change back and raise RewardError.
+
+    The run's relative paths, such as its output folder, depend on that directory, and all episodes share it.
+    """
+    original = _find_working_directory()
+    has_moved = False
+    try:
+        yield
+    finally:
+        if original and _find_working_directory() != original and original.is_dir():
+            has_moved = True
+            if before_restoring:
+                before_restoring()
+            os.chdir(original)
+    if has_moved:
+        raise RewardError(
+            f"{culprit} has changed the working directory, which the whole run shares; "
+            "change back before returning, or pass `cwd` to a subprocess"
+        )
+
+
+def _find_working_directory() -> Path | None:
+    """Return the working directory, or None if it has been deleted."""
+    try:
+        return Path.cwd()
+    except FileNotFoundError:
+        return None
 
 
 @contextmanager

@@ -18,7 +18,7 @@ class Completion:
         answer: The final answer, which built-in rewards get. It is empty if the reasoning is unfinished.
         reasoning: The thoughts before the final answer, without their markers.
         finished: Whether the model has ended the completion itself, before the limit on its tokens.
-        transcript: A whole episode, or a continued text with its prompt, for people. Only a finished model has one.
+        transcript: A whole episode, or a continued text with its prompt, for display. It is empty during training.
         tokens: The token ids, with the stop token if there is one.
         messages: The chat after the prompt: the model's turns, and the replies of its tools.
     """

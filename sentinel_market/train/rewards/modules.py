@@ -20,14 +20,14 @@ _contents: dict[Path, bytes] = {}
 
 
 def import_file(path: Path, content: bytes) -> ModuleType:
-    """Return the module of a resolved path. Its code runs again only if it has changed, and can raise anything."""
+    """Return the module of a resolved path. The file runs again only if `content` is new, and can raise anything."""
     if _contents.get(path) == content:
         return imported_files[path]
     root = path.parent
     while root.name.isidentifier() and (root / "__init__.py").is_file():
         root = root.parent
     folders = [str(path.parent), str(root)]
-    # The folders stay for later imports and for child processes, but last, so that they hide none of our libraries.
+    # The folders stay on `sys.path` for later imports and child processes. At its end, they shadow no library.
     _append_to_path(folders)
     name = _choose_name(path, root)
     with _searched_first(folders):

@@ -55,8 +55,8 @@ class ReplyEncoder:
     """Encodes the texts of an environment, which never make an added token. Any thread may use it.
 
     Args:
-        vocab_size: The model's. A higher token id is a failure.
-        max_tokens: The limit of an episode. A result is cut to this length, at which it leaves no room for a turn.
+        vocab_size: The size of the model's vocabulary. A token id outside of it is an error.
+        max_tokens: The token limit of an episode. A text is cut to this length, which is already too long to fit.
     """
 
     def __init__(self, tokenizer_json: bytes, vocab_size: int, *, max_tokens: int) -> None:

@@ -53,7 +53,7 @@ class EnvironmentResponder(Responder):
         rows = map(RewardRow.from_bytes, prompts.reward_rows)
         self._rows = repeat_each(rows, group_size)
         self._prompt_ids = repeat_each(prompts.rows(), group_size)
-        # The replies to each turn, by the episode's row and its number of parts then. Some may not have fitted in.
+        # The replies to each turn, by `(row, len(episode))` at that turn. It includes replies that were too long.
         self._replies: dict[tuple[int, int], list[Message]] = {}
         self.metrics: dict[str, float] = {}
         self.environments = None
@@ -117,7 +117,7 @@ class EnvironmentResponder(Responder):
         num_calls = sum(environment.num_calls for environment in environments)
         num_failures = sum(environment.num_failures for environment in environments)
         metrics = {f"episodes/{end}_ratio": count / len(episodes) for end, count in ends.items()}
-        if environments[0].parameters:  # A conversation without tools gets no advice on calls.
+        if environments[0].parameters:  # Without tools, these metrics would cause a misleading warning.
             metrics["tools/call_frequency"] = num_calls / len(episodes)
             metrics["tools/failure_frequency"] = num_failures / max(num_calls, 1)
         return metrics
@@ -137,6 +137,7 @@ class EnvironmentResponder(Responder):
             return "long_reply" if self._replies[row, len(episode)] else "answered"
         if not environment.can_reply(turn.messages[0]):
             return "answered"
+        # An episode has two parts for each turn: the given tokens, and the sampled ones.
         return "turn_limit" if len(episode) == 2 * self._sampling.max_turns else "token_limit"
 
     def _read(self, row: int, episode: Episode) -> Completion:
@@ -149,5 +150,6 @@ class EnvironmentResponder(Responder):
 
     def _read_turn(self, row: int, episode: Episode) -> Completion:
         *_, given, turn = episode
-        # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
+        # The generation prompt tells whether the turn begins inside a thought. With an environment, the generation
+        # prompt is at the end of `given`, and otherwise at the end of the prompt.
         return read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)

@@ -34,7 +34,7 @@ def is_overloaded(error: BaseException) -> bool:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether an error may pass. HTTP clients share no base class, so the names of their classes decide."""
+    """Return whether an error may be temporary. HTTP clients share no base exception, so class names are matched."""
     status = _http_status(error)
     if status:
         return status in (408, 429) or status >= 500
