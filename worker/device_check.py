@@ -45,7 +45,7 @@ LARGE_STEP: Final = "large step"
 LONG_SAMPLING: Final = "long sampling"
 """The same model samples a batch that is long enough to reach the kernels of a real KV cache."""
 CPU_COMPARISON: Final = "step close to the CPU's"
-"""This finds a GPU that repeats a wrong result. The step has GPT-2's vocabulary, which makes the head's sums long."""
+"""This finds a deterministic but wrong GPU. The step has GPT-2's vocabulary, which makes the head's sums long."""
 _VOCABULARY_SIZE: Final = 50_257
 _TOLERANCES: Final = {"fp32": 0.001, "bf16": 0.1}
 """The greatest error of a GPU's losses or gradient, relative to their norm."""
@@ -110,7 +110,8 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
         arithmetics.append("portable")
     checks: list[Check] = []
     for arithmetic in arithmetics:
-        seconds = 0.0 if any(check.problem for check in checks) else burn_in_seconds / len(arithmetics)
+        has_failed = any(check.problem for check in checks)
+        seconds = 0.0 if has_failed else burn_in_seconds / len(arithmetics)
         checks += _run_checks(device, arithmetic, self_test.implementation, burn_in_seconds=seconds)
 
     passed = not any(check.problem for check in checks)

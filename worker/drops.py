@@ -40,7 +40,7 @@ class LeaseHistory:
         self._unscored: Counter[str] = Counter()  # The key is the submitter.
 
     def add_unscored(self, job: Job, num_unscored: int, *, num_steps: int) -> None:
-        """Count the steps that a submitter has not scored, since the last lease in which it has scored any."""
+        """Add a lease's unscored steps to its submitter's count. A lease with a scored step restarts the count."""
         earlier = 0 if num_steps else self._unscored[job.submitter]
         self._unscored[job.submitter] = earlier + num_unscored
 

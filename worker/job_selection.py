@@ -77,13 +77,13 @@ class Opening:
 class Standstill:
     """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
-    A swarm below `JobSpec.min_replicas` counts as one replica that needs so many workers. `Opening` counts likewise.
+    A swarm below `JobSpec.min_replicas` counts as one replica with that many slots, as it does in `Opening`.
 
     Attributes:
         number: The job's number.
         missing: The workers that its replica lacks. With 0, the job is queued.
         waiting: The workers that its replica has, including this worker.
-        seconds: The time since its claim.
+        seconds: The time since the worker claimed its slot.
         full_verifiers: The job's verifiers that have no room for it, or lack its data.
     """
 

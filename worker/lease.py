@@ -238,9 +238,9 @@ class LeaseManager:
         log.info("%s. Press Ctrl-C again to stop at once.", cause)
 
     def _leave_if_verifiers_stay_away(self, *, are_missing: bool) -> None:
-        """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""
+        """Leave when the verifiers stay away. Time counts only while this worker can reach the coordinator."""
         now = self._participant.clock.now()
-        may_leave = self._hold_seconds_left == 0  # A worker that gave up earlier would only block its slot.
+        may_leave = self._hold_seconds_left == 0  # During the minimum hold, the slot cannot be freed anyway.
         # Verifiers count as missing only after a silent contact period, so the limit below is one period shorter.
         if not are_missing:
             self._verifiers_missed_at = None

@@ -117,10 +117,12 @@ class StepLink(PipelineLink):
 
     def digest_step(self, update: Update) -> ClaimDigests:
         """Return the digests of the claim about the whole step, once it is complete."""
-        return self._digest(tuple(map(self._coded_inputs, range(len(self._batch.microbatches)))), update)
+        inputs = tuple(self._coded_inputs(index) for index in range(len(self._batch.microbatches)))
+        return self._digest(inputs, update)
 
     def _digest(self, inputs: tuple[Microbatch, ...], update: Update) -> ClaimDigests:
-        claim = StepClaim(self._weights, replace(self._batch.take_steps(update.num_steps), microbatches=inputs), update)
+        batch = replace(self._batch.take_steps(update.num_steps), microbatches=inputs)
+        claim = StepClaim(self._weights, batch, update)
         class_id = self._model.process.spec.compute_class.id
         weights_digest = self._weights_digest.result()
         return digest_claim(self._model, claim, self._config, class_id=class_id, weights_digest=weights_digest)
@@ -130,7 +132,8 @@ class StepLink(PipelineLink):
         return future.result() if future is not None and future.done() else None
 
     def _coded_inputs(self, index: int) -> Microbatch:
-        activation, gradient = self._find_received("forward", index), self._find_received("backward", index)
+        activation = self._find_received("forward", index)
+        gradient = self._find_received("backward", index)
         return replace(
             self._batch.microbatches[index],
             activation=None if activation is None else activation.codes,
@@ -162,8 +165,12 @@ class StepLink(PipelineLink):
 
     def _fetch(self, direction: Direction, index: int) -> _Received | None:
         """Wait for a neighbour's tensor, and decode it. A malformed tensor is treated as if it never arrived."""
-        sender, feed, step = self._senders[direction], self._session.feed, self._step
-        microbatch, replica, part = self._batch.microbatches[index], self._fields["replica"], (direction, index)
+        sender = self._senders[direction]
+        feed = self._session.feed
+        step = self._step
+        microbatch = self._batch.microbatches[index]
+        replica = self._fields["replica"]
+        part = (direction, index)
         try:
             while not self._closed.is_set():
                 signed = feed.find_step_message(

@@ -65,9 +65,10 @@ def train_lease(
                 context = LeaseContext(
                     session=session, lease_manager=lease_manager, pay_tracker=pay, trainer=trainer, corpus=corpus
                 )
-                train = (
-                    SwarmMember(context, policy.machine).train_round if spec.is_swarm else partial(train_run, context)
-                )
+                if spec.is_swarm:
+                    train = SwarmMember(context, policy.machine).train_round
+                else:
+                    train = partial(train_run, context)
             with disk_errors():
                 train(session.snapshot)
         except RunEndedError:

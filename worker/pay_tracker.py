@@ -77,7 +77,7 @@ class PayTracker:
     Args:
         promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
         min_hourly_pay: The owner's minimum, in base units.
-        speed: It learns the time of the newest steps.
+        speed: Receives the measured step times, and corrects the worker's listing.
     """
 
     def __init__(
@@ -169,7 +169,7 @@ class PayTracker:
             raise JobNotWorthwhileError(f"it pays this machine only {actual} an hour")
 
     def settle_steps(self, snapshot: JobSnapshot) -> None:
-        """Settle the steps that a record has passed or discarded, or that none can pay now. Log the unpaid ones."""
+        """Settle the steps that a record has covered, or that no record can pay any more. Log the unpaid ones."""
         replica = None if snapshot.job.has_ended else snapshot.plan.find_replica(self._worker)
         newly_settled = 0
         for step in list(self._unrecorded):
@@ -211,14 +211,18 @@ class PayTracker:
         """
         earned = self._price * self._paid_steps
         pending = self._price * self._num_unrecorded
-        hourly = hourly_price(earned + pending, max(1, self._clock.now() - self._start_time))
+        seconds_in_slot = max(1, self._clock.now() - self._start_time)
+        hourly = hourly_price(earned + pending, seconds_in_slot)
+        expected = "unknown"
+        if self._expected_seconds is not None:
+            expected = show_amount(hourly_price(self._price, self._expected_seconds))
         log.info(
             "Job %d: %s earned and %s pending, which is %s an hour (expected: %s).",
             snapshot.job.number,
-            *map(show_amount, (earned, pending, hourly)),
-            "unknown"
-            if self._expected_seconds is None
-            else show_amount(hourly_price(self._price, self._expected_seconds)),
+            show_amount(earned),
+            show_amount(pending),
+            show_amount(hourly),
+            expected,
         )
 
     def _require_enough_paid(self) -> None:
@@ -253,7 +257,8 @@ class PayTracker:
 
     def may_start_step(self) -> bool:
         """Return whether the unrecorded work is below its limit."""
-        steps, seconds = self._num_unrecorded, sum(update.seconds for update in self._unrecorded.values())
+        steps = self._num_unrecorded
+        seconds = sum(update.seconds for update in self._unrecorded.values())
         return steps < max_unrecorded_steps(self._spec) and seconds < max_unrecorded_seconds(self._spec)
 
     def is_unrecorded(self, step: object) -> bool:

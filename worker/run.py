@@ -341,7 +341,7 @@ class TrainingRun:
         self._step_began_at += self._clock.now() - start  # Waiting does not count as compute time.
 
     def _download_shards(self, shards: dict[str, Sequences]) -> None:
-        """Add the current step's missing shards to `shards`, by digest. An error keeps the shards before it."""
+        """Add the current step's missing shards to `shards`, by digest. After an error, earlier ones stay."""
         spec, corpus = self._session.spec, self._corpus
         assert corpus.read_shard is not None
         batches = spec.remaining_batches(self._replica.replica, self.cursor)

@@ -93,7 +93,7 @@ class JobSearch:
         self._next_job_id: str | None = None  # The job for which the worker has just left its slot.
 
     def rank_candidates(self, job_ids: Collection[str]) -> list[Candidate]:
-        """Like `find_candidates`, with the best slot first."""
+        """Like `find_candidates`, with the best slot first. The job that `find_other_work` chose ranks highest."""
         candidates = self.find_candidates(job_ids)
         return sorted(
             candidates, key=lambda candidate: (candidate.job.id != self._next_job_id, candidate.opening.order)
@@ -190,7 +190,8 @@ class JobSearch:
             return None
         require_current_version(spec.version)
         spec = self._policy.choose_class(spec)
-        terms, deployment = job.terms, participant.chain.deployment
+        terms = job.terms
+        deployment = participant.chain.deployment
         pay = require_worthwhile(
             job,
             spec,

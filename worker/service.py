@@ -207,7 +207,7 @@ class Worker:
         if self._trainer is not None and all(candidate.job.id != self._trainer_job_id for candidate in candidates):
             self.close()  # Another worker was quicker, or this one is paused.
         self.rest_if_unavailable()
-        # All are tried in one pass, so jobs that promise much and then fail cannot hide the others.
+        # Try all candidates in one pass, so that a well-paid job that always fails cannot block the other jobs.
         for candidate in candidates:
             job = candidate.job
             if not self._may_claim():
@@ -315,7 +315,8 @@ class Worker:
 
     def _claim_slot(self, candidate: Candidate) -> Lease | None:
         """Claim the slot on the chain, which reserves the stake. Return None if another worker was quicker."""
-        market, job = self._participant.chain.market, candidate.job
+        market = self._participant.chain.market
+        job = candidate.job
         self._may_hold_slot = True
         try:
             lease_id = market.claim_slot(job.id, candidate.slot, self._participant.account)

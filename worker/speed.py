@@ -31,7 +31,7 @@ class DeliveredSpeed:
         self._heartbeat = heartbeat
 
     def learn(self, spec: JobSpec, compute_seconds: float) -> float:
-        """List the speed at which a step of this job takes `compute_seconds`, and return a step's whole time."""
+        """Update the listing from a step's measured compute time. Return the expected step time, including waits."""
         policy, machine = self._policy, self._policy.machine
         assert machine is not None
         workload = workload_on(spec, machine)
@@ -44,9 +44,11 @@ class DeliveredSpeed:
                 "A step takes %.1f times as long as this machine's benchmark implies. Its listing follows.", slowdown
             )
         rates = machine.model_dump(include={"fp32_flops", "half_flops", "portable_flops"})
-        machine = machine.model_copy(
-            update={name: max(MIN_RATE, int(rate / self.slowdown)) for name, rate in rates.items() if rate}
-        )
+        delivered_rates = {}
+        for name, rate in rates.items():
+            if rate:
+                delivered_rates[name] = max(MIN_RATE, int(rate / self.slowdown))
+        machine = machine.model_copy(update=delivered_rates)
         price = int(policy.hourly_price / self.slowdown) if policy.has_default_price else policy.hourly_price
         self._heartbeat.policy = replace(policy, machine=machine, hourly_price=price)
         return max(compute_seconds, worker_seconds(spec, machine))

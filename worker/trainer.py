@@ -59,7 +59,8 @@ def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> float:
     """
     config = training_config(spec)
     length = spec.data.mean_length or spec.model.seq_len
-    rows, count = min(config.microbatch_size, config.batch_size), config.num_microbatches
+    rows = min(config.microbatch_size, config.batch_size)
+    count = config.num_microbatches
     batch = _make_random_batch(model, config, length=length, rows=rows, count=count)
     weights = model.initial_weights(config.seed)
     start = clock.now()

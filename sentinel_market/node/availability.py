@@ -34,7 +34,7 @@ class Availability(BackgroundLoop):
         self._participant = participant
         self._heartbeat = heartbeat
         self._hours = hours
-        self._sleep_after = math.inf  # A wall time, because monotonic time stands still in a suspension.
+        self._polled_at = math.inf  # A wall time, because monotonic time stands still in a suspension.
         self._stale_until = -math.inf
         self._update()
 
@@ -47,17 +47,17 @@ class Availability(BackgroundLoop):
     def has_just_woken(self) -> bool:
         """Whether a sleep of this machine has just ended, so that its view of the network may be stale."""
         clock = self._participant.clock
-        return clock.wall_time() > self._sleep_after or clock.now() < self._stale_until
+        return clock.wall_time() > self._polled_at + _MIN_SLEEP_SECONDS or clock.now() < self._stale_until
 
     def watch_for_sleep(self) -> None:
         """Log a sleep of this machine, which shows as a long gap between two calls."""
         clock = self._participant.clock
         now = clock.wall_time()
-        if now > self._sleep_after:
+        if now > self._polled_at + _MIN_SLEEP_SECONDS:
             self._stale_until = clock.now() + self._participant.chain.network.contact_seconds
-            seconds = int(now - self._sleep_after + _MIN_SLEEP_SECONDS)
+            seconds = int(now - self._polled_at)
             log.warning("This machine was asleep or frozen for %s, by its clock.", format_duration(seconds))
-        self._sleep_after = now + _MIN_SLEEP_SECONDS
+        self._polled_at = now
 
     def report(self, *, is_idle: bool) -> None:
         """Report to `sentinel pause` whether the program has drained its work."""
@@ -70,11 +70,14 @@ class Availability(BackgroundLoop):
             self._update()
 
     def _update(self) -> None:
-        switch, now = self._participant.pause_switch, local_time()
+        switch = self._participant.pause_switch
+        now = local_time()
         if switch is not None and switch.is_paused:
-            reason, event = "its owner has paused it", "Paused: no new jobs until `sentinel unpause`."
+            reason = "its owner has paused it"
+            event = "Paused: no new jobs until `sentinel unpause`."
         elif not self._hours.is_open(now):
-            reason, event = "its working hours are over", f"Outside working hours until {self._hours.next_start(now)}."
+            reason = "its working hours are over"
+            event = f"Outside working hours until {self._hours.next_start(now)}."
         else:
             reason, event = None, "Resumed: waiting for a job."
         if reason != self.reason:

@@ -92,8 +92,8 @@ class CheckpointSource:
         """Rebuild the state of a stage.
 
         Args:
-            cached: An earlier state, from which the rebuild starts if possible. If the rebuild overwrites or frees
-                that state, so that only one is in memory, it empties this cache. An error in finding a route spares it.
+            cached: An earlier state, from which the rebuild starts if possible. To save memory, the rebuild may
+                overwrite or free that state, and then sets `cached.state` to None. If no route is found, it is kept.
             after_step: It is called after each update, and may raise to cancel.
         """
         # Each of the three attempts below reads the records from the newest on.
@@ -120,14 +120,15 @@ class CheckpointSource:
         if digest is None:
             return Checkpoint.initial(model, self.spec.seed, local_steps=local_steps)
         state = Checkpoint.from_bytes(self._read(digest, checkpoint_file_bytes(model.size)), size=model.size)
-        # A weight in the padding would show in an honest pseudo-gradient, and momentum there would move that weight.
+        # A nonzero weight in the padding would show in an honest pseudo-gradient, which breaks a validity rule.
+        # Nonzero momentum in the padding would create such a weight.
         for spec in model.specs:
             padding = slice(spec.offset + spec.size, spec.stop)
             if state.weights[padding].any() or state.first_moment[padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
         if self.spec.training.has_local_steps:
             return state
-        return state.clone()  # AdamW steps in place, and a map is read-only.
+        return state.clone()  # AdamW steps in place, and memory-mapped tensors are read-only.
 
     def _follow_route(
         self,
@@ -163,7 +164,8 @@ class CheckpointSource:
         passed: list[RoundRecord] = []
         base: str | None
         for record in takewhile(lambda record: any(record.cursors), records):
-            base, base_steps = self._read_stage_digest(record.checkpoint, stage), record.total_steps
+            base = self._read_stage_digest(record.checkpoint, stage)
+            base_steps = record.total_steps
             if self._has(base):
                 break
             passed.append(record)
@@ -174,7 +176,7 @@ class CheckpointSource:
         return self._make_route(stage, passed, base=base, base_steps=base_steps)
 
     def _find_route_from(self, cached: CachedState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
-        """Plan the rebuild from a cached state, or return None if no record has its steps."""
+        """Plan the rebuild from a cached state, or return None if no recorded round starts at its step count."""
         passed = []
         for record in records:
             passed.append(record)
@@ -187,7 +189,9 @@ class CheckpointSource:
 
     def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:
         """Return the route through the updates of these records, which come newest first."""
-        updates = [update for record in reversed(passed) for update in self._list_updates(record, stage)]
+        updates = []
+        for record in reversed(passed):
+            updates += self._list_updates(record, stage)
         target = self._read_stage_digest(passed[0].checkpoint, stage) if passed else None
         return Route(base=base, base_steps=base_steps, updates=updates, target=target)
 

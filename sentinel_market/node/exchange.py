@@ -65,12 +65,14 @@ class Payload(JsonModel):
 
     def has_parts(self, count: int, spec: JobSpec) -> bool:
         """Return whether there are `count` parts, with only tokens of the job's model."""
+        if len(self.parts) != count:
+            return False
         vocabulary = range(spec.model.vocab_size)
-        return len(self.parts) == count and all(token in vocabulary for part in self.parts for token in part)
+        return all(token in vocabulary for part in self.parts for token in part)
 
 
 class PostedQuestion(NamedTuple):
-    """A question in the feed, with its answer, or else its refusal, or else None."""
+    """A question in the feed. `response` is its answer, its refusal if it has no answer, or None if it has neither."""
 
     signed: Signed[QuestionMessage]
     response: AnswerMessage | None
@@ -84,7 +86,7 @@ class PostedQuestion(NamedTuple):
 def read_exchange(feed: Feed, spec: JobSpec, asker: str, exchange: ExchangeId) -> list[PostedQuestion]:
     """Return the questions that a key has asked in an exchange. Only the last one can be open.
 
-    Only the first question after each answer counts, and none after the scores. No other question is ever open.
+    If the key asks several questions after the same answer, all but the first are ignored. Scoring ends the exchange.
     """
     questions: list[PostedQuestion] = []
     signed = feed.find_question(asker, exchange, previous=None)
@@ -106,7 +108,9 @@ def digest_scores(
 
 
 def fetch_answer(session: JobSession, question: QuestionMessage) -> Blob | None:
-    """Return the blob of a question's answer, or None while the question is open. A lost or huge blob is empty.
+    """Return the blob of a question's answer, or None while the question is open.
+
+    A lost or oversized blob is returned as empty bytes.
 
     Raises:
         CoordinatorUnavailableError: The coordinator does not answer.

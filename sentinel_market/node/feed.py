@@ -132,7 +132,7 @@ class Feed:
         return cast("Signed[M] | None", signed)
 
     def find_worker_message(self, kind: type[M], worker: Lease) -> Signed[M] | None:
-        """Return a worker's first message of a kind that is about no step."""
+        """Return a worker's first message of this kind, which must not be a `StepMessage`."""
         with self._lock:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
@@ -154,7 +154,8 @@ class Feed:
         """Return whether a key has given a question two answers, or an evicted answer could hide that it has."""
         answers = [signed.message for signed in self.messages(AnswerMessage) if signed.signer == signer]
         pairs = {(answer.question, answer.blob) for answer in answers if answer.blob}
-        return len(pairs) > len(dict(pairs)) or signer in self._steps.evicted_cursors
+        questions = {question for question, _ in pairs}
+        return len(pairs) > len(questions) or signer in self._steps.evicted_cursors
 
     def find_rank(self, signed: Signed[Message]) -> float:
         """Return a number that orders the messages as the feed does, or infinity if it is no longer cached."""
@@ -173,7 +174,7 @@ class Feed:
             return self._steps.evicted_cursors.get(worker.key, -1) >= cursor
 
     def messages(self, kind: type[M]) -> list[Signed[M]]:
-        """Return the messages of a kind that is no `StepMessage`, in the order of the feed."""
+        """Return the messages of this kind in the order of the feed. For a `StepMessage`, use `find_step_message`."""
         with self._lock:
             index = self._steps if kind in (QuestionMessage, AnswerMessage) else self._others
             matches = [signed for signed in index.messages.values() if isinstance(signed.message, kind)]
@@ -222,6 +223,7 @@ class Feed:
         elif isinstance(message, AnswerMessage):
             response = (signed.signer, message.exchange, message.question, "answer" if message.blob else "refusal")
             is_second = self._steps.messages.get(response, signed).digest != signed.digest
+            # A second response is stored under a key of its own, so that `has_answered_twice` sees it.
             self._steps.add((*response, signed.digest) if is_second else response, signed, rank)
         elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
             self._others.add((type(message), signed.signer, message.worker), signed, rank)

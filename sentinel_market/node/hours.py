@@ -51,7 +51,8 @@ class WorkingHours:
     def next_start(self, now: datetime) -> str:
         """Return the first working minute from now on, such as `Mon 22:00`."""
         minutes = ((_minute_of_week(now) + offset) % _WEEK_MINUTES for offset in range(_WEEK_MINUTES))
-        day, minute = divmod(next(minute for minute in minutes if minute not in self.closed_minutes), _DAY_MINUTES)
+        first_open = next(minute for minute in minutes if minute not in self.closed_minutes)
+        day, minute = divmod(first_open, _DAY_MINUTES)
         return f"{_DAYS[day].title()} {minute // 60:02}:{minute % 60:02}"
 
 
@@ -59,13 +60,18 @@ def _list_minutes(window: str) -> Iterator[int]:
     match = _WINDOW.fullmatch(window.strip().lower())
     if match is None or not match[0]:
         raise ConfigError(f"--hours is {window!r}; write it like 22:00-07:00, sat,sun or 'mon-fri 18:00-08:00'")
-    start, end = _parse_time(match["start"] or "00:00"), _parse_time(match["end"] or "24:00")
+    start = _parse_time(match["start"] or "00:00")
+    end = _parse_time(match["end"] or "24:00")
     # A window whose end equals its start lasts a whole day. Both times and days can wrap around.
     length = (end - start) % _DAY_MINUTES or _DAY_MINUTES
     for days in (match["days"] or "mon-sun").split(","):
-        first, last = _DAYS.index(days[:3]), _DAYS.index(days[-3:])
-        for day in range(first, first + (last - first) % 7 + 1):
-            yield from ((day * _DAY_MINUTES + start + offset) % _WEEK_MINUTES for offset in range(length))
+        first = _DAYS.index(days[:3])
+        last = _DAYS.index(days[-3:])
+        num_days = (last - first) % 7 + 1
+        for day in range(first, first + num_days):
+            opens_at = day * _DAY_MINUTES + start
+            for offset in range(length):
+                yield (opens_at + offset) % _WEEK_MINUTES
 
 
 def _parse_time(text: str) -> int:

@@ -102,7 +102,7 @@ class RemoteStage(Stage):
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
         num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
-        # Only a job that is alone keeps layers, because other jobs count on the memory that its plan leaves.
+        # Keeping layers' activations takes memory beyond the plan, so it is allowed only while no other job runs.
         kept_layers = self.process.memory_plan.kept_layers if len(_running) == 1 else 0
         shares = self._compute(
             rank.run_microbatches, microbatches, config, num_targets, kept_layers, num_passes=num_passes
@@ -151,7 +151,7 @@ class RemoteStage(Stage):
 
 
 class JobProcess:
-    """The child processes of one job, one for each device. Use it as a context manager. Its calls take turns.
+    """The child processes of one job, one for each device. Use it as a context manager. Calls are serialized.
 
     Creating it checks the job, downloads the missing weights of these stages, and builds them.
 

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 SEND_ONCE: Final = "once"
 """An upload with this label is forgotten when it is sent, so its sender must repeat it after a lost feed."""
-# Before it uploads a larger blob, or a blob without a message, the outbox asks whether the coordinator has that blob.
+# If a blob exceeds this size or has no message, the outbox first asks whether the coordinator already has it.
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
 _PERMANENT_REFUSALS: Final = (400, 410, 422)
@@ -197,7 +197,10 @@ class Outbox:
         """Return the next upload to start. Those that are not urgent go strictly in order."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
         candidates = unsent if is_urgent else unsent[:1]
-        return next((upload for upload in candidates if upload.is_urgent == is_urgent and not upload.is_active), None)
+        for upload in candidates:
+            if upload.is_urgent == is_urgent and not upload.is_active:
+                return upload
+        return None
 
     def _send(self, upload: _Upload, *, skip_stored: bool = True) -> None:
         try:

@@ -27,7 +27,7 @@ from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import describe_shortage
 
 DEFAULT_MAX_DISK_BYTES: Final = 150 * 10**9
-"""That holds a worker's files in a swarm of 4B parameters."""
+"""The default is enough for a worker's files in a swarm of 4B parameters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,8 @@ class JobPolicy:
         """
         temporary = temporary_disk_bytes(spec)
         # The cache folder is usually on the same disk, so it must have room for both kinds of file.
-        for folder, size in ((cache_folder(), needed if temporary else 0), (directory, needed - temporary)):
+        cache_bytes = needed if temporary else 0
+        for folder, size in ((cache_folder(), cache_bytes), (directory, needed - temporary)):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             free = shutil.disk_usage(folder).free
             if size > free:

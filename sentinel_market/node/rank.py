@@ -66,7 +66,7 @@ _ran_out_of_memory = False
 def enter_classes(wanted: Sequence[ComputeClass], device: str, implementation: Implementation | None) -> dict[str, str]:
     """Apply the settings of a job's classes, check that this process is in them, and return the first class's fields.
 
-    A process can be in a native class and the portable class at once, because no native setting changes a portable bit.
+    A process can be in a native class and the portable class at once, as no native setting affects portable results.
 
     Args:
         implementation: The portable class's implementation that has passed the self-test, or None without that class.
@@ -221,7 +221,7 @@ def load_reference(key: int, weights: Tensor) -> None:
 def run_microbatches(
     key: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None, kept_layers: int = 0
 ) -> list[MicrobatchOutput]:
-    """Run the passes with this many kept layers. After the GPU has run out of memory once, recompute all layers."""
+    """Run the passes, keeping the activations of `kept_layers` layers, or of none after an out-of-memory error."""
     global _ran_out_of_memory  # noqa: PLW0603
     model = _stages[key]
     # A stage that keeps whole passes moves them to the host, which has room only for the inputs of the layers.

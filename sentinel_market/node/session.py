@@ -57,7 +57,7 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
 
 
 def find_draws_file(participant: Participant, job_id: str) -> Path:
-    """Return the file of a swarm's open draws. While a verifier has it, the job's files outlive the job."""
+    """Return the file of a swarm's open draws. While it exists, an ended job's files are not deleted."""
     return participant.directory / job_id / "draws" / "open.json"
 
 

@@ -88,13 +88,15 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
 
     leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
     if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:
-        verifier_keys, keys_time = previous.verifier_keys, previous.keys_time
+        verifier_keys = previous.verifier_keys
+        keys_time = previous.keys_time
     else:
-        verifier_keys, keys_time = read_signing_keys(chain, job.terms.verifiers), job.time
+        verifier_keys = read_signing_keys(chain, job.terms.verifiers)
+        keys_time = job.time
     admitted = chain.registry.list_verifiers(block=block)
-    verifier_keys = tuple(
-        keys if account in admitted else set() for account, keys in zip(job.terms.verifiers, verifier_keys, strict=True)
-    )
+    admitted_keys = []
+    for account, keys in zip(job.terms.verifiers, verifier_keys, strict=True):
+        admitted_keys.append(keys if account in admitted else set())
     return JobSnapshot(
         job=job,
         plan=plan,
@@ -102,7 +104,7 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
         paid_steps=paid_steps,
         recent_records=recent,
         laggards=find_laggards(spec, recent),
-        verifier_keys=verifier_keys,
+        verifier_keys=tuple(admitted_keys),
         keys_time=keys_time,
     )
 

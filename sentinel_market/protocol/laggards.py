@@ -27,7 +27,8 @@ def find_laggards(spec: JobSpec, records: Sequence[RoundRecord]) -> set[LeaseId]
     """
     if len(records) < NUM_RECENT_RECORDS:
         return set()
-    return set.intersection(*(_find_behind(spec, parent, record) for parent, record in pairwise(records)))
+    behind_by_round = [_find_behind(spec, parent, record) for parent, record in pairwise(records)]
+    return set.intersection(*behind_by_round)
 
 
 def max_step_seconds(spec: JobSpec) -> float:
@@ -35,7 +36,8 @@ def max_step_seconds(spec: JobSpec) -> float:
     if not spec.round_kind.merges_updates:
         return spec.rounds.step_seconds
     # A round lasts up to twice its stated time. In that time, the worker must reach a tenth of the median's steps.
-    return 2 * spec.rounds.seconds / math.ceil(2 * spec.usual_update_steps / MAX_SLOWDOWN)
+    min_steps = math.ceil(2 * spec.usual_update_steps / MAX_SLOWDOWN)
+    return 2 * spec.rounds.seconds / min_steps
 
 
 def _find_behind(spec: JobSpec, parent: RoundRecord, record: RoundRecord) -> set[LeaseId]:

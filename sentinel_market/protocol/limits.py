@@ -14,7 +14,10 @@ STALL_TIMEOUT_SECONDS: Final = 3600
 MAX_ROUND_SECONDS: Final = 1800
 """The longest round without local steps. It bounds how long a leaving worker must stay, and the wait for its pay."""
 MAX_LOCAL_ROUND_SECONDS: Final = 4 * 3600
-"""The longest round of local steps, which a worker can leave after any step. It hides the transfers of 8B weights."""
+"""The longest round with local steps. Such a round amortizes the transfers of an 8B model.
+
+It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local step.
+"""
 MAX_OVERDUE_SECONDS: Final = 600
 """A job is suspended when the waits for its submitter's answers exceed their stated time by this much in total."""
 MAX_LAG: Final = 8
@@ -28,11 +31,11 @@ MIN_COMPARED_UPDATES: Final = 4
 MAX_PROBED_UPDATES: Final = 8
 """The gradients of this many updates' rows are computed in a round, however many replicas there are."""
 PROBED_SHARE: Final = 1 / 32
-"""Each of those gradients has this share of the median update's rows."""
+"""Each of those gradients is computed on a sample, whose size is this share of the median update's rows."""
 MIN_PROBED_ROWS: Final = 4
 """With fewer rows, one unusual row would flag an honest update."""
 PROBING_TIME_SHARE: Final = 1 / 10
-"""A verifier that would need more of its time for the metric skips random rounds."""
+"""The share of a verifier's time that the metric may take. A slow verifier skips random rounds to stay within it."""
 
 
 class StorageCaps(JsonModel):

@@ -78,7 +78,7 @@ class Machine(Hardware):
         return self.flops(compute_class.default_precision, portable=compute_class.is_portable)
 
     def choose_class(self, spec: JobSpec) -> JobSpec:
-        """Return a job in the fastest of its classes that this machine lists, or else in its last class."""
+        """Return the entry of `spec.by_class` that runs fastest here, or the last entry if the machine lists none."""
 
         def flops(item: JobSpec) -> int:
             return self.flops(item.training.precision, portable=item.compute_class.is_portable)

@@ -221,7 +221,7 @@ class Job:
         number: The short number that commands and pages show. It counts from 1.
         accepted_at: When its verifiers accepted it, or 0. No slot can be claimed before that.
         closes_at: Slots can be claimed before this time. Until the acceptance it is the end of the acceptance period.
-            Then it is the deadline, or earlier if the job would have been without any worker for a day.
+            Then it is the deadline, or at most a day after the job was left without any worker.
         ends_at: Records are taken before this time.
         lacks_verifiers: Whether the job has ended because fewer than its threshold of verifiers are still admitted.
         claimed: Whether any slot was ever claimed.

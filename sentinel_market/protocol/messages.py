@@ -44,7 +44,7 @@ from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
-"""The size limit of a message. It leaves room for a `VoteMessage` of the largest possible job."""
+"""The size limit of a message. `costs.storage.find_storage_excess` refuses a job whose votes could exceed it."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
@@ -71,7 +71,8 @@ _SIGNING_CONTEXT = "sentinel-market/message/v1"
 
 def to_printable(text: str) -> str:
     """Return a text for others to read: printable ASCII of at most 1,000 characters, without local paths."""
-    return _LOCAL_PATH.sub("<path>", escape_controls(text).encode("ascii", "replace").decode()[:1000])[:1000]
+    ascii_text = escape_controls(text).encode("ascii", "replace").decode()[:1000]
+    return _LOCAL_PATH.sub("<path>", ascii_text)[:1000]  # The placeholder can be longer than the path.
 
 
 def encode_metric(value: float) -> int:
@@ -87,7 +88,8 @@ def to_micronats(loss: float) -> int:
 def encode_metrics(metrics: StepMetrics) -> tuple[int | None, tuple[tuple[str, int], ...]]:
     """Return the `loss` and the `metrics` of an `UpdateMessage`."""
     others = tuple((name, encode_metric(metrics[name])) for name in sorted(metrics) if name != "loss")
-    return (to_micronats(metrics["loss"]) if "loss" in metrics else None), others
+    loss = to_micronats(metrics["loss"]) if "loss" in metrics else None
+    return loss, others
 
 
 def encode_ema_value(value: float) -> int:
@@ -245,7 +247,8 @@ class ExchangeId(JsonModel):
     """The batch that a series of questions and answers is about. See `node.exchange`.
 
     Attributes:
-        run, replica, cursor: See `StepMessage`. An evaluation has the checkpoint's digest, 0, and its steps.
+        run, replica, cursor: See `StepMessage`. In an evaluation, `run` is the checkpoint's digest, `replica` is 0,
+            and `cursor` is the checkpoint's number of steps.
         position: The steps that all replicas have done before, which rewards get as `trainer_state`.
         validation_row: The first row of an evaluation's batch, or None for a training step.
     """
@@ -292,7 +295,7 @@ class AnswerMessage(_JobMessage):
     Attributes:
         question: The question's `QuestionMessage.digest`.
         blob: The digest of the blob with the answer. With None, the message is a *refusal*, and an answer may follow.
-        metrics: With the scores, why the episodes have ended and how their calls went. They are only logged.
+        metrics: Statistics on the episodes' endings and tool calls. They come with the scores, and are only logged.
     """
 
     kind: Literal["answer"] = "answer"
@@ -507,7 +510,8 @@ def find_agreed_points(reports: Iterable[tuple[str, ValidationLossMessage]], thr
 
     Honest verifiers of one compute class measure the same bits. Each report has the account of its verifier.
     """
-    votes = Counter(message for _, message in dict.fromkeys(reports))
+    distinct_reports = dict.fromkeys(reports)  # A verifier that repeats its message counts once.
+    votes = Counter(message for _, message in distinct_reports)
     agreed = {message.steps: message for message, count in votes.items() if count >= threshold}
     return [agreed[steps].to_point() for steps in sorted(agreed)]
 

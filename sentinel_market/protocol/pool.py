@@ -18,7 +18,7 @@ from sentinel_market.utils.blobs import JsonModel
 POSTING_SECONDS: Final = 86_400
 """The job of a full pool can be posted until this long after the closing time."""
 STALL_SECONDS: Final = 3 * 86_400
-"""Anybody can close a pool's job that has gained under a thousandth of its steps in this time."""
+"""Anybody can close a pool's job that has completed less than 0.1% of its steps in this time."""
 MAX_BACKERS: Final = 10_000
 MAX_SOURCES: Final = 16
 MAX_SOURCE_LENGTH: Final = 80
@@ -36,7 +36,7 @@ PoolState = Literal["funding", "full", "running", "ended", "expired"]
 
 
 class Proposal(JsonModel):
-    """What the organizer says about a run. It is hostile input: nobody has checked it, and it may hold any character.
+    """The organizer's description of a run. It is hostile input: nobody has checked it, and it may hold any character.
 
     Attributes:
         about: The purpose of the run, as plain text.

@@ -31,7 +31,10 @@ _UNKNOWN_COMPUTE_MS: Final = 2**32
 
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
-    """Return how many unpaid steps a worker does before pausing: a few rounds, and at most a fifth of the job."""
+    """Return how many unpaid steps a worker does before pausing.
+
+    That is a few rounds, capped at a fifth of the job, but always at least one update.
+    """
     few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * spec.round_kind.round_steps())
     return max(spec.training.local_steps, min(few_rounds, spec.training.steps // 5))
 
@@ -138,7 +141,8 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     Raises:
         MalformedError: The record does not fit the job, so a threshold of its verifiers is faulty.
     """
-    num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
+    num_stages = spec.parallelism.stages
+    num_replicas = spec.parallelism.replicas
     if record is None:
         return RoundPlan(job=job_id, parent=job_id, checkpoint=None, cursors=(0,) * num_replicas, replicas=())
     _require_fits(spec, record)
@@ -189,7 +193,8 @@ def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
 def is_saved(spec: JobSpec, record: RoundRecord) -> bool:
     """Return whether `save_steps` keeps a record's checkpoint."""
     steps = record.total_steps
-    return spec.count_saves(steps - count_paid_steps(record, spec.parallelism.stages), steps) > 0
+    previous_steps = steps - count_paid_steps(record, spec.parallelism.stages)
+    return spec.count_saves(previous_steps, steps) > 0
 
 
 def count_steps_by_lease(records: Iterable[RoundRecord]) -> Counter[LeaseId]:
@@ -214,7 +219,8 @@ def make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> 
 
 def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
     """Check the record's sizes and steps, and that each worker appears once, in the stage of its own slot."""
-    num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
+    num_stages = spec.parallelism.stages
+    num_replicas = spec.parallelism.replicas
     members = [member for member in record.roster if member != GAP]
     has_member_in_wrong_stage = any(
         member != GAP and member.slot % num_stages != index % num_stages for index, member in enumerate(record.roster)
@@ -290,7 +296,7 @@ def build_roster(
         # Round the time to a power of two, so that small differences do not change the roster.
         return worker in late, compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length()
 
-    replicas = sorted(range(len(cursors)), key=cursors.__getitem__)
+    replicas = sorted(range(len(cursors)), key=cursors.__getitem__)  # The lowest cursor comes first.
     roster = [GAP] * (num_stages * len(replicas))
     if len(workers) < spec.min_replicas:
         return tuple(roster)
@@ -304,7 +310,12 @@ def build_roster(
 def list_staffed_replicas(spec: JobSpec, roster: Sequence[LeaseId]) -> list[int]:
     """Return the replicas of a roster that have a worker for each stage."""
     size = spec.parallelism.stages
-    return [start // size for start in range(0, len(roster), size) if GAP not in roster[start : start + size]]
+    staffed = []
+    for start in range(0, len(roster), size):
+        members = roster[start : start + size]
+        if GAP not in members:
+            staffed.append(start // size)
+    return staffed
 
 
 def build_record(

@@ -133,4 +133,8 @@ def collect_signatures(members: SigningKeys, digest: str, candidates: Iterable[t
         candidates: Untrusted pairs of an address and a signature in hex. Invalid ones are ignored.
     """
     valid = {address: signature for address, signature in candidates if is_signed_by(address, digest, signature)}
-    return [next((bytes.fromhex(valid[key]) for key in keys if key in valid), b"") for keys in members]
+    entries = []
+    for keys in members:
+        signatures = [valid[key] for key in keys if key in valid]
+        entries.append(bytes.fromhex(signatures[0]) if signatures else b"")
+    return entries

@@ -3,8 +3,8 @@
 Statuses double as heartbeats, so their age shows who has lost contact. They are unsigned, and only the latest one of
 each key is kept.
 
-A timeout for steps could not replace them: an honest step can take far longer than we want to wait for a sleeping
-laptop.
+A step timeout could not replace these heartbeats. It has to allow for the slowest honest step, so it would take far too
+long to notice a laptop that has gone to sleep.
 """
 
 from __future__ import annotations

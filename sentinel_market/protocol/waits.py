@@ -38,7 +38,7 @@ _SLOW_STEP_FACTOR: Final = 3
 class Wait(NamedTuple):
     """A job's status line, and whether the job is stalled. The line is None during training and after the end.
 
-    A swarm can train beside vacant slots. `skips` then has a sentence for each reason that workers give for that.
+    A swarm can train while some slots are vacant. `skips` then has a sentence for each reason why workers skip the job.
     """
 
     text: str | None = None
@@ -52,7 +52,10 @@ def find_progress_time(record_times: Sequence[int]) -> int:
     Args:
         record_times: The block times of the newest record that paid steps, and of all later records, oldest first.
     """
-    return record_times[: 1 + MAX_IDLE_RECORDS][-1] if len(record_times) < MAX_RECORD_TIMES else 0
+    if len(record_times) >= MAX_RECORD_TIMES:
+        return 0
+    progress_times = record_times[: 1 + MAX_IDLE_RECORDS]
+    return progress_times[-1]
 
 
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
@@ -73,7 +76,8 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
         claims = sorted(holder.claimed_at for holder in job.holders.values())
         if len(claims) < spec.min_replicas:
             return False
-        recorded_at = max(recorded_at, claims[spec.min_replicas - 1])
+        staffed_at = claims[spec.min_replicas - 1]
+        recorded_at = max(recorded_at, staffed_at)
     has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
     if has_begun:
         limit = STALL_TIMEOUT_SECONDS if spec is None else max_record_seconds(spec, contact_seconds)
@@ -176,7 +180,8 @@ def describe_wait(
             return "Waiting for the workers to qualify for the first round."
         # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
         paid = {worker for worker, lease in job.holders.items() if lease.earned}
-        if len(paid) >= min_replicas and len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
+        paid_stages = {worker.slot % job.terms.stages for worker in paid}
+        if len(paid) >= min_replicas and len(paid_stages) == job.terms.stages:
             awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
         line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds)
@@ -207,7 +212,8 @@ def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> lis
     keys = {key}
     for seen in verifier_statuses(job, statuses).values():
         awaited = tuple(sorted(seen.status.awaited, key=lambda entry: entry.seconds_left)[:1])
-        verifiers.append(seen.model_copy(update={"status": seen.status.model_copy(update={"awaited": awaited})}))
+        status = seen.status.model_copy(update={"awaited": awaited})
+        verifiers.append(seen.model_copy(update={"status": status}))
         for entry in awaited:
             newest = job.slots[entry.worker.slot].newest if job.has_lease(entry.worker) else None
             if newest is not None:
@@ -292,7 +298,8 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: in
     stages = job.terms.stages
     empty = [stage for stage, count in enumerate(workers_by_stage(job)) if count < min_replicas]
     slots = [slot for number, slot in enumerate(job.slots) if number % stages in empty and slot.vacant]
-    since = max([job.accepted_at, *(slot.newest.ends_at for slot in slots if slot.newest is not None)])
+    departures = [slot.newest.ends_at for slot in slots if slot.newest is not None]
+    since = max([job.accepted_at, *departures])
     wanted = "a worker" if stages == 1 else f"workers in {len(empty)} of {stages} pipeline stages"
     if min_replicas > 1:
         wanted = f"{min_replicas - len(job.holders)} more of the {min_replicas} workers that the swarm needs"
@@ -311,11 +318,12 @@ def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
     for reason, count in reasons.most_common(_MAX_REASONS):
         # Other workers log this sentence too, where "this worker" would mean themselves.
         retold = reason.replace("this worker", "that worker").replace("this machine", "that machine")
-        yield f"{'A worker skips' if count == 1 else f'{count} workers skip'} the job: {retold}."
+        who_skips = "A worker skips" if count == 1 else f"{count} workers skip"
+        yield f"{who_skips} the job: {retold}."
 
 
 def _describe_unready(unready: Sequence[SeenStatus]) -> str:
-    seen = min(unready, key=lambda seen: seen.status.state != "queued")
+    seen = min(unready, key=lambda seen: seen.status.state != "queued")  # Prefer a queued verifier.
     verifier = f"verifier {short_address(seen.status.account)}"
     if seen.status.state == "queued":
         return f"Queued at {verifier}: {_reason(seen)}. Training starts when it has room."
@@ -366,12 +374,13 @@ def _for(seconds: int) -> str:
         return "for under a minute"
     if seconds >= 3600:
         return f"for over {format_count(seconds // 3600, 'hour')}"
-    return f"for over {format_count(max(minutes for minutes in _MINUTES if 60 * minutes <= seconds), 'minute')}"
+    rounded = max(minutes for minutes in _MINUTES if 60 * minutes <= seconds)
+    return f"for over {format_count(rounded, 'minute')}"
 
 
 def _within(seconds: int) -> str:
     """Format a duration, rounded up, as in "within 5 minutes"."""
-    minutes = next((minutes for minutes in _MINUTES if seconds <= 60 * minutes), None)
-    if minutes is None:
-        return f"within {format_count(math.ceil(seconds / 3600), 'hour')}"
-    return f"within {format_count(minutes, 'minute')}"
+    for minutes in _MINUTES:
+        if seconds <= 60 * minutes:
+            return f"within {format_count(minutes, 'minute')}"
+    return f"within {format_count(math.ceil(seconds / 3600), 'hour')}"

@@ -35,8 +35,8 @@ class AuditResult:
 
     Attributes:
         passed: Whether every bit of the worker's outputs equals the replay.
-        reason: A phrase for logs and for the web page. The stated distance decides nothing.
-        result: The secret digest of the replay, which gives the replay key. Only a wrong audit key leaves it None.
+        reason: A phrase for logs and for the web page. Any distance in it is only informative.
+        result: The secret digest of the replay, which gives the replay key. It is None if `has_wrong_key`.
         secret: The replay's `Update.secret`, if the outputs are true.
         key: The audit key, derived from `secret`, of an update that has passed and has a gradient.
         has_wrong_key: Whether the outputs are true, but the update states the wrong address for its audit key.
@@ -71,7 +71,8 @@ def audit_claim(
     try:
         replayed = _replay(model, claim, config, note_step)
     except NonFiniteError:
-        result = _digest_divergence(model.read_weights() if losses else claim.weights, losses)
+        weights = model.read_weights() if losses else claim.weights  # Finished local steps have changed the weights.
+        result = _digest_divergence(weights, losses)
         return AuditResult(passed=False, reason="its replay gives NaN or Inf", result=result, has_diverged=True)
     result = digest_update(replayed)
     if result == digest_update(claim.update):
@@ -107,10 +108,12 @@ def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
 
 def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, config: TrainingConfig) -> str:
     """Name the first tensor that differs, with its relative L2 distance."""
-    signed, true = claim.update.completions, replayed.completions
+    signed = claim.update.completions
+    true = replayed.completions
     if signed is not None and true is not None:
         for name in ("tokens", "probabilities"):
-            num_false = int((getattr(signed, name) != getattr(true, name)).any(dim=1).sum())
+            differs = getattr(signed, name) != getattr(true, name)
+            num_false = int(differs.any(dim=1).sum())
             if num_false:
                 return f"the {name} of {num_false} of its {len(true.tokens)} completions differ from the replay"
     signed_tensors = _named_tensors(model, claim.batch, claim.update, config)

@@ -26,7 +26,7 @@ class Case:
     Attributes:
         id: The report's digest.
         signature: The reporter's signature of `id` in hex, or None if only the chain still has the case.
-        rulings: The first ruling of each other verifier, in the order of the feed, without the blind ones.
+        rulings: The first ruling of each other verifier, in the order of the feed, except those of `blind_judges`.
         slash: The slash that the court has executed, or None.
         blind_judges: The accounts that have upheld the report without a proof of their replay.
     """
@@ -117,9 +117,10 @@ def _has_its_countersignature(ruling: RulingMessage, signer: str) -> bool:
 
 
 def _is_blind(ruling: RulingMessage, report: Report) -> bool:
-    # The case id hashes the report, so a reporter cannot show one address to the judge and another to the owner.
     if ruling.outcome != "upheld":
         return False
+    # `report.violation` is the address of the reporter's replay key. The case id hashes the report, so a reporter
+    # cannot show one address to the judge and another to the owner.
     proof = ruling.proof
     if proof is None or pad_address(proof.address) != report.violation:
         return True

@@ -1,4 +1,4 @@
-"""The *gradient checksum*: it ties a pipeline stage's weight gradient to its boundary tensors, without any pass.
+"""The *gradient checksum*: it ties a pipeline stage's weight gradient to its boundary tensors, without a replay.
 
 A pre-norm model with RMSNorm computes the same function if its residual stream is rotated, together with all weights
 that read or write the stream. The derivative of the loss along each such rotation is therefore zero. For one stage,
@@ -133,7 +133,7 @@ def _list_terms(stage: StageLayout) -> list[_Term]:
             terms.append(_Term(spec, axis=1))
         elif name == _HEAD:
             terms.append(_Term(spec, axis=1, norm=specs[_FINAL_NORM]))
-        elif module in _OUTPUT_PROJECTIONS:  # A bias of these writes the stream too.
+        elif module in _OUTPUT_PROJECTIONS:  # Both their weights and their biases write to the stream.
             terms.append(_Term(spec, axis=0))
         elif spec.is_hidden_matrix:
             norm = "post_attention_layernorm" if ".mlp." in name else "input_layernorm"

@@ -42,16 +42,19 @@ class StepClaim:
 
 def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
     """Return all tensors of a step claim by name, grouped by the field of `ClaimDigests` that binds them."""
-    microbatches, prompts = claim.batch.microbatches, claim.batch.prompts
-    reference, local_steps = claim.batch.reference_adapter, claim.batch.local_steps
+    batch = claim.batch
+    batch_tensors = _collect_tensors(batch.microbatches, "tokens", "targets")
+    batch_tensors["num_targets"] = torch.tensor(batch.num_targets)
+    if batch.reference_adapter is not None:
+        batch_tensors["reference_adapter"] = batch.reference_adapter
+    if batch.prompts is not None:
+        batch_tensors |= with_prefix("prompts", batch.prompts.to_tensors())
+    if batch.local_steps is not None:
+        batch_tensors |= with_prefix("local_steps", batch.local_steps.to_tensors())
     return {
         "weights": {"weights": claim.weights},
-        "batch": _collect_tensors(microbatches, "tokens", "targets")
-        | {"num_targets": torch.tensor(claim.batch.num_targets)}
-        | ({} if reference is None else {"reference_adapter": reference})
-        | with_prefix("prompts", {} if prompts is None else prompts.to_tensors())
-        | with_prefix("local_steps", {} if local_steps is None else local_steps.to_tensors()),
-        "received": _collect_tensors(microbatches, "activation", "output_gradient"),
+        "batch": batch_tensors,
+        "received": _collect_tensors(batch.microbatches, "activation", "output_gradient"),
         **_update_tensors(claim.update),
     }
 
@@ -69,8 +72,9 @@ def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
 def digest_update(update: Update) -> str:
     """Return one digest of all outputs of a step, as 64 hex digits. It is the secret of the step's replay key.
 
-    A worker that repeats a reported step publishes the true `ClaimDigests`, so this must not follow from them. It
-    hashes the tensors themselves, and under other names, because an activation can be a claim's only output.
+    A worker that repeats a reported step publishes the true `ClaimDigests`, which must not reveal this digest. So it
+    hashes the tensors, and not their digests. It also prefixes their names. Otherwise it would equal
+    `ClaimDigests.sent` for a claim whose only output is an activation.
     """
     return digest_tensors(merge_groups(_update_tensors(update)))
 
@@ -106,7 +110,11 @@ def digest_claim(
 
 def _with_canonical_numbers(fields: list[tuple[str, object]]) -> dict[str, object]:
     """Write 1.0 as 1, so that equal settings give equal JSON and the same digest."""
-    return {name: int(value) if isinstance(value, float) and value.is_integer() else value for name, value in fields}
+    canonical = dict(fields)
+    for name, value in fields:
+        if isinstance(value, float) and value.is_integer():
+            canonical[name] = int(value)
+    return canonical
 
 
 def _collect_tensors(items: Sequence[Microbatch | MicrobatchOutput], *fields: str) -> dict[str, Tensor]:

@@ -62,7 +62,7 @@ MAX_FENCE = 12.0
 """The upper limit of a fence. Without a limit, a cheat could blind the EMA check by provoking flags."""
 
 STEP_EXPONENT = 0.75
-"""An update of n local steps is divided by this power of n. Its norm grows with a power between 1/2 and 1."""
+"""An update of n local steps is divided by n ** STEP_EXPONENT, because its norm grows between sqrt(n) and n."""
 
 OWN_ROWS_COSINE = "own_rows_cosine"
 """The name of the metric of `own_rows`. It compares the updates of one round, so it is not in `METRICS`."""
@@ -172,19 +172,24 @@ def run_ema_check(
         offset: Only every n-th row of a large tensor is read, starting at row `offset % n`. A verifier draws a large
             number in secret. The number must not change, because the baselines average the rows that it selects.
         inputs: A pipeline's batch and weights. Without them, the metrics of `pipeline_metrics` are left out, and the
-            outputs must be floats. A job of one stage has none.
+            outputs must be floats. Pass None for a job of one stage.
     """
     flags = []
     observations = []
     tainted: set[int] = set()
-    previous: dict[tuple[str, int | None], Tensor | None] = {}
+    previous_pass: tuple[str, int | None] | None = None
+    previous_directions: Tensor | None = None
     for stream, microbatch, tensor in _tensors_in_causal_order(updates, offset):
-        values = (
-            tensor.float() if inputs is None or microbatch is None else inputs.decode(stream.kind, microbatch, tensor)
-        )
-        # If the previous tensor has the same kind and microbatch, this stage has received it. No other one is kept.
-        summary = summarize_tensor(stream.kind, values, offset=offset, received=previous.get((stream.kind, microbatch)))
-        previous = {(stream.kind, microbatch): summary.directions}
+        if inputs is None or microbatch is None:
+            values = tensor.float()
+        else:
+            values = inputs.decode(stream.kind, microbatch, tensor)
+        # Within one microbatch's forward or backward pass, the previous tensor is this stage's input.
+        current_pass = (stream.kind, microbatch)
+        received = previous_directions if current_pass == previous_pass else None
+        summary = summarize_tensor(stream.kind, values, offset=offset, received=received)
+        previous_pass = current_pass
+        previous_directions = summary.directions
         if inputs is not None:
             summary = inputs.extend_summary(summary, stream, microbatch, values=values, updates=updates, offset=offset)
         observation = _observe(stream, summary, baselines.get(stream), steps=updates[stream.stage].num_steps)
@@ -237,9 +242,9 @@ def update_baselines(
 def _adapt_fences(
     baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation], target_rate: float
 ) -> dict[TensorStream, Baseline]:
-    """Widen each fence with a false positive, and narrow the others a little.
+    """Widen each fence that has caused a false positive, and narrow the others a little.
 
-    Widening and narrowing cancel out when a fence causes its stream's equal share of the target rate.
+    Each stream gets an equal share of the target rate. A fence is stable if its false positive rate equals that share.
     """
     has_false_positive: dict[tuple[TensorStream, str], bool] = defaultdict(bool)
     for observation in observations:
@@ -266,7 +271,8 @@ def _tensors_in_causal_order(
     One microbatch goes forward and backward through all stages before the next one begins.
     """
     stages = range(len(updates))
-    for microbatch, outputs in enumerate(zip(*(update.outputs for update in updates), strict=True)):
+    outputs_by_microbatch = zip(*(update.outputs for update in updates), strict=True)
+    for microbatch, outputs in enumerate(outputs_by_microbatch):
         for kind, order in (("activation", stages), ("losses", stages), ("input_gradient", stages[::-1])):
             for stage in order:
                 tensor = getattr(outputs[stage], kind)
@@ -301,7 +307,7 @@ def _observe(stream: TensorStream, summary: TensorSummary, baseline: Baseline | 
     thresholds = {}
     usual = {}
     if baseline is not None:
-        # With k times the usual steps, `STEP_EXPONENT` can miss the size of an honest update by the fourth root of k.
+        # With k times the usual steps, the scaling by `STEP_EXPONENT` can be off by a factor of k ** 0.25.
         # So the thresholds, most of which are logarithms, move apart by log(k) / 4.
         slack = abs(math.log(steps / median(baseline.steps))) / 4
         for name, quartiles in _compute_quartiles(baseline, metrics).items():

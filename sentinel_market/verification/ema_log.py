@@ -94,6 +94,7 @@ def _thin_out(values: list[tuple[int, MetricValue]], num_points: int) -> list[tu
     first = min(cursors)
     width = math.ceil((max(cursors) - first + 1) / num_points)
     ranked = sorted(values, key=lambda entry: entry[1].excursion)
+    # In each interval, a larger excursion overwrites a smaller one.
     by_interval = {(cursor - first) // width: (cursor, value) for cursor, value in ranked}
     return [by_interval[interval] for interval in sorted(by_interval)]
 

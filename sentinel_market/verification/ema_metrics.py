@@ -64,7 +64,7 @@ class TensorSummary:
         directions: The sampled tokens as unit vectors, after each channel is centred: fp64, shape [at most 1024,
             width]. Tokens that are all zero keep their place and stay zero. Only a tensor between stages has them.
         received: The `directions` of the tensor from which a middle stage has computed this one, or None.
-        token_table, target_cosine, checksum: `pipeline_metrics` sets each for the tensors to which it applies.
+        token_table, target_cosine, checksum: See `pipeline_metrics`. Each is None where its metric does not apply.
     """
 
     rows: Tensor
@@ -118,7 +118,7 @@ class Metric:
             can be tighter than the next honest value.
         fence_share: The share of its group's fence that the thresholds use.
         fence_group: The metrics of a group share one adaptive fence. A metric with false positives of its own needs
-            its own group, or they would widen the thresholds of the others.
+            its own group, or its false positives would widen the thresholds of the other metrics.
     """
 
     compute: Callable[[TensorSummary, Baseline], Tensor | None]
@@ -213,7 +213,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True, measures_size=True),
     "norm": Metric(_root_mean_square, measures_size=True),
     "mean": Metric(_mean_loss, kinds=_LISTS),
-    # The gradients of a pretrained model have a cosine of only about 0.2. The whole fence would let 0 pass.
+    # A pretrained model's gradients have a cosine of only about 0.2. A full-width fence would accept a cosine of 0.
     "cosine": Metric(
         _cosine_with_received,
         kinds=("activation", "input_gradient"),

@@ -89,4 +89,5 @@ def _decode_local_steps(tensors: Mapping[str, Tensor], step_tokens: int) -> Loca
     if tensors.keys() != {"tokens", "targets", "position"}:
         raise MalformedError("the evidence lacks the rows of its local steps")
     position = require_tensor(tensors["position"], "the position", (), dtype=torch.int64)
-    return LocalSteps(tensors["tokens"], tensors["targets"], int(position), tensors["tokens"].numel() // step_tokens)
+    num_steps = tensors["tokens"].numel() // step_tokens
+    return LocalSteps(tensors["tokens"], tensors["targets"], int(position), num_steps)

@@ -1,6 +1,6 @@
 """Decide a case from its folder of evidence, for verifiers and for `sentinel case replay`.
 
-`judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the class that both state.
+`judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the worker's compute class.
 A report is upheld only if all of these hold:
 
 - The qualifying step equals the judge's replay, so the worker's machine is in the class.
@@ -67,7 +67,7 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
     """Rule on a report.
 
     Args:
-        open_stage: Builds a stage of a job that has only the worker's compute class. Called at most once.
+        open_stage: Builds a stage, given the job in the worker's class and the stage's index. Called at most once.
 
     Raises:
         SentinelError, OSError: A file is damaged, or this machine lacks the worker's compute class or cannot compute
@@ -99,6 +99,7 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
         replay_key = derive_replay_key(audit.result)
         if audit.passed:
             return Ruling("refused", "the reported step equals the replay", replay_key)
+        # `report.violation` is the address of the key that the reporter's replay gave.
         if pad_address(replay_key.address) != report.violation:
             return Ruling("undecided", "the replay equals neither the worker's step nor the reporter's", replay_key)
         if not audit_claim(model, qualifying, config).passed:
@@ -114,7 +115,8 @@ def _open_messages(
     Raises:
         MalformedError: The messages are not two steps of the accused lease in one class, in this order.
     """
-    earlier, later = open_envelope(index.qualifying_step.message), open_envelope(index.false_step.message)
+    earlier = open_envelope(index.qualifying_step.message)
+    later = open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message
     if not isinstance(reported, UpdateMessage | TensorMessage):
         raise MalformedError("the reported step is neither an update nor a tensor")

@@ -1,6 +1,6 @@
 """The own-rows cosine: a metric of the EMA check for local steps. It is our own, and not the SENTINEL paper's.
 
-An honest update has descended on its own rows of the data. So it points along the gradient of those rows more than the
+An honest update was trained on its own rows of the data. So it points along the gradient of those rows more than the
 other replicas' updates do. Noise, a copy, an old update and training on other data lack that property.
 Templar (Lidin et al., https://arxiv.org/abs/2505.21684) tests its peers for the same property, by their losses.
 
@@ -33,7 +33,7 @@ from sentinel_market.verification.ema_metrics import TensorStream
 _THRESHOLD: Final = 1 / 3
 """A score below this share of the round's median score is flagged."""
 _MIN_SIGNAL: Final = 5 * 1.48
-"""The median own cosine must exceed five standard deviations. This is that bound in median absolute deviations."""
+"""The median own cosine must exceed five standard deviations. Each is 1.48 median absolute deviations."""
 
 
 def measure_cosines(
@@ -84,7 +84,8 @@ def find_flags(cosines: NDArray[np.float32], steps: Sequence[int]) -> dict[int, 
     # Some rows resemble all updates, and some updates resemble all rows. Median polish removes both effects.
     is_own = np.eye(*cosines.shape, dtype=np.bool_)
     for axis in (1, 0):
-        cosines = cosines - np.nanmedian(np.where(is_own, np.nan, cosines), axis=axis, keepdims=True)
+        others = np.where(is_own, np.nan, cosines)
+        cosines = cosines - np.nanmedian(others, axis=axis, keepdims=True)
     own = cosines.diagonal()
     if np.median(own) <= _MIN_SIGNAL * np.median(abs(cosines[~is_own])):
         return {}

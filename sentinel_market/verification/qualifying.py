@@ -66,13 +66,16 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         )
         for microbatch in batch.microbatches
     )
-    batch, weights = replace(batch, microbatches=microbatches), model.initial_weights(spec.seed)
+    batch = replace(batch, microbatches=microbatches)
+    weights = model.initial_weights(spec.seed)
     return StepClaim(weights, batch, compute_update(model, weights, batch, config=config, make_responder=make_script))
 
 
 def make_script(prompts: Prompts, sampling: SamplingSection, group_size: int) -> ScriptedResponder:
-    """Give the scores 0 and 1 in turn, which make a gradient. So the step needs no answer from the submitter."""
-    scores = (torch.arange(len(prompts.tokens) * group_size) % 2).float().unsqueeze(1).repeat(1, len(sampling.rewards))
-    # This is an empty opening, a turn that is never read, and a reply. In a job with tools it leads to a second turn.
+    """Score the episodes alternately 0 and 1, so that the step has a gradient without asking the submitter."""
+    num_episodes = len(prompts.tokens) * group_size
+    alternating = (torch.arange(num_episodes) % 2).float()
+    scores = alternating.unsqueeze(1).repeat(1, len(sampling.rewards))  # [episodes, rewards]
+    # The parts are an empty opening, a placeholder turn, and a reply. With tools, the reply leads to a second turn.
     episode = [[], [], [0]]
     return ScriptedResponder([episode] * len(scores), scores)

@@ -27,7 +27,7 @@ from sentinel_market.utils.errors import MalformedError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 
 MAX_NORM_FACTOR = 2.0
-"""Quantization never doubles an element, so no honest gradient is longer than this times the clipping bound."""
+"""Quantization never doubles an element, so an honest gradient's norm is at most this times the clipping bound."""
 
 
 class BrokenRuleError(SentinelError):
@@ -114,7 +114,8 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
     elif claim.update.step_losses is not None:
         raise MalformedError("only local steps have a loss for each step")
 
-    forward, backward = get_codec(config, "forward"), get_codec(config, "backward")
+    forward = get_codec(config, "forward")
+    backward = get_codec(config, "backward")
     for microbatch, output in zip(claim.batch.microbatches, claim.update.outputs, strict=True):
         shape = boundary_shape(model, microbatch)
         num_losses = count_targets(microbatch.targets, config.objective)
@@ -157,7 +158,8 @@ def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: Training
         raise MalformedError(f"an update has 1 to {config.local_steps} local steps, within the job's schedule")
     shape = steps.num_steps * config.batch_size, model.section.seq_len
     require_tensor(steps.tokens, "the tokens", shape, dtype=torch.int32)
-    if (require_tensor(steps.targets, "the targets", shape, dtype=torch.int32) == IGNORED).all(dim=1).any():
+    targets = require_tensor(steps.targets, "the targets", shape, dtype=torch.int32)
+    if (targets == IGNORED).all(dim=1).any():
         raise MalformedError("a row has no target")
     for batch in steps.batches(config):
         _require_valid_microbatches(model, batch, config)
@@ -166,7 +168,8 @@ def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: Training
 
 def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConfig) -> None:
     section = model.section
-    forward, backward = get_codec(config, "forward"), get_codec(config, "backward")
+    forward = get_codec(config, "forward")
+    backward = get_codec(config, "backward")
     num_sequences = 0
     num_targets = 0
     for microbatch in batch.microbatches:

@@ -53,7 +53,8 @@ class OwnRowsCheck:
         if len(digests) < MIN_COMPARED_UPDATES or _SECRET.random() * self._seconds > allowed_seconds:
             return
         _SECRET.shuffle(digests)
-        updates, checkpoint = {digest: known[digest] for digest in digests}, paid[digests[0]].checkpoint
+        updates = {digest: known[digest] for digest in digests}
+        checkpoint = paid[digests[0]].checkpoint
         self._cancelled = threading.Event()
         self._outcome = self._context.replay_thread.submit(self._measure, updates, checkpoint, self._cancelled)
         self._outcome.add_done_callback(lambda _: self._context.session.wake())
@@ -83,7 +84,8 @@ class OwnRowsCheck:
     ) -> dict[str, EmaResult]:
         """Compute the flags. This runs in the replay thread."""
         began_at = self._clock.now()
-        [model], [weights] = self._context.stages, self._checkpoints.read_weights(checkpoint)
+        [model] = self._context.stages  # A job with local steps has one stage.
+        [weights] = self._checkpoints.read_weights(checkpoint)
         config = training_config(self._context.session.spec)
         layer = _SECRET.randrange(model.section.num_layers)
 

@@ -54,11 +54,10 @@ class Peers:
         if self._session.spec.audits_only_after_records:  # Each verifier finds a malformed update by itself.
             return set()
         plan = tracker.replica_plan
-        findings = [
-            (account, (finding.accused, finding.cursor))
-            for account, finding in self._read(FindingMessage, snapshot)
-            if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor
-        ]
+        findings = []
+        for account, finding in self._read(FindingMessage, snapshot):
+            if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor:
+                findings.append((account, (finding.accused, finding.cursor)))
         for account, (worker, cursor) in findings:
             has_passed_here = cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited
             if has_passed_here and account not in self.refuted:
@@ -86,7 +85,9 @@ class Peers:
         No all-clear is needed for a record that pays nothing, or that all verifiers must sign. A peer's silence
         counts only for the `watched` seconds since this verifier's last outage.
         """
-        session, job, plan = self._session, snapshot.job, snapshot.plan
+        session = self._session
+        job = snapshot.job
+        plan = snapshot.plan
         self.awaited = set()
         if not any(result.steps for result in results) or job.terms.threshold == len(job.terms.verifiers):
             return
@@ -130,8 +131,12 @@ class Peers:
 
     def _find_deadline(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> int:
         """Return the block time at which the wait for all-clears ends, early enough for the workers to be paid."""
-        job, slashable_period = snapshot.job, self._session.participant.chain.deployment.slashable_period
-        ends = [snapshot.leases[member].ends_at for result in results if result.steps for member in result.plan.members]
+        job = snapshot.job
+        slashable_period = self._session.participant.chain.deployment.slashable_period
+        ends = []
+        for result in results:
+            if result.steps:
+                ends += [snapshot.leases[member].ends_at for member in result.plan.members]
         # Wait for half of each time limit. A closed job takes records until `ends_at`, and a worker that has left is
         # paid only in the first half of the slashable period.
         return min((job.closes_at + job.ends_at) // 2, min(ends) + slashable_period // 4)

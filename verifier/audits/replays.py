@@ -74,7 +74,8 @@ def read_evidence(context: JobContext, evidence: StepEvidence, accused: Lease) -
     if (signed.signer, message.job, message.worker) != (accused.key, accused.job, accused.id):
         raise MalformedError("the accused worker has not signed the evidence")
     spec = session.spec.in_class(message.claim.compute_class)
-    model, config = context.stages[accused.id.slot % len(context.stages)], training_config(spec)
+    model = context.stages[accused.id.slot % len(context.stages)]
+    config = training_config(spec)
     tensors = session.fetch_blob(evidence.tensors, max_bytes=evidence_bytes(spec))
     claim = decode_evidence(tensors or b"", model, config)
     require_signed_claim(model, claim, message.claim, config=config, class_id=spec.compute_class.id)
@@ -100,7 +101,7 @@ def find_false_claim(
     def offer_device(_loss: float) -> None:
         if cancelled.is_set():
             raise StoppedError("the replay is cancelled")
-        # The state moves to the disk only if the loop takes the device now, and needs the state's memory.
+        # Pausing is lazy: the replay's state is written to the disk only if the main loop needs its memory.
         model.pause_local_steps()
         checker.device.yield_turn()
         model.resume_local_steps()

@@ -113,10 +113,13 @@ class ValidationEvaluator:
         The start fee pays for the evaluation before the first step. The steps pay for an evaluation after each
         multiple of `eval_steps`, and at the end.
         """
-        training, plan = self._session.spec.training, snapshot.plan
+        training = self._session.spec.training
+        plan = snapshot.plan
         assert plan.checkpoint is not None
-        steps, interval = plan.recorded_steps, training.eval_steps
-        is_paid = steps in (0, training.steps) or steps // interval > (steps - plan.parent_steps) // interval
+        steps = plan.recorded_steps
+        interval = training.eval_steps
+        previous_steps = steps - plan.parent_steps
+        is_paid = steps in (0, training.steps) or steps // interval > previous_steps // interval
         is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES and self.failure is None
         if is_paid and is_possible and plan.checkpoint not in self._scheduled:
             self._scheduled.add(plan.checkpoint)
@@ -133,7 +136,7 @@ class ValidationEvaluator:
         """
         job, session = snapshot.job, self._session
         if (job.is_closed or job.has_ended) and job.recorded_steps < job.terms.steps:
-            self._keep_only(job.recorded_steps or None)
+            self._keep_only(job.recorded_steps or None)  # Without any recorded step, nothing is evaluated.
             if not job.has_ended:
                 return
         message = self._score_on_device(self._pending[0]) if self._pending else None
@@ -165,7 +168,8 @@ class ValidationEvaluator:
     def _score_part(self, pending: _PendingEvaluation) -> ValidationLossMessage | None:
         """Score the next part, and return the loss once all parts are scored."""
         spec, corpus = self._session.spec, self._context.corpus
-        config, size = training_config(spec), evaluation_part_size(spec)
+        config = training_config(spec)
+        size = evaluation_part_size(spec)
         start = len(pending.measurements) * size
         batch = validation_batch(spec, corpus, slice(start, start + size), position=pending.steps)
         report = partial(
@@ -213,7 +217,8 @@ class ValidationEvaluator:
 
     def _measure(self, pending: _PendingEvaluation, batch: Batch) -> Tensor | None:
         """Return the result of `measure_batch`, or None while the batch waits for an answer."""
-        spec, clock = self._session.spec, self._session.participant.clock
+        spec = self._session.spec
+        clock = self._session.participant.clock
         if batch.prompts is None:
             return measure_batch(self._context.stages, pending.weights, batch, config=training_config(spec))
         rewards, pending.paused_part = pending.paused_part, None  # After an error, the part starts again.
@@ -221,13 +226,14 @@ class ValidationEvaluator:
             rewards = RewardMeasurement(
                 self._context, batch.prompts, pending.weights[0], checkpoint=pending.checkpoint, steps=pending.steps
             )
-            self._overdue_seconds -= spec.rounds.reply_seconds  # Each part adds credit, so the sum can be negative.
+            self._overdue_seconds -= spec.rounds.reply_seconds  # Each part may wait this long without being late.
         waited = clock.now() - rewards.paused_at
         num_questions = rewards.num_questions
         measurement = rewards.advance()
         if measurement is None:
             pending.paused_part = rewards
-            # An answer that has arrived may have waited for this verifier. That counts only if evaluations pile up.
+            # A new question means that the previous one was answered, so the delay may be this verifier's own.
+            # Such a delay counts against the submitter only if evaluations pile up.
             if rewards.num_questions == num_questions or self.is_behind:
                 self._overdue_seconds += waited
         return measurement

@@ -161,12 +161,15 @@ class CheckpointManager:
         # Keep the merged updates that the manifest names, or the manifest's digest would change. A starting
         # checkpoint from a swarm has such updates too.
         named = plan.checkpoint if plan.recorded_steps else self._session.spec.start.checkpoint
-        self.newest = self.write_manifest(stages, self._source.read_manifest(named).updates if named else ())
+        updates = self._source.read_manifest(named).updates if named else ()
+        self.newest = self.write_manifest(stages, updates)
 
     def keep_only(self, checkpoints: Collection[str | None]) -> None:
         """Delete all checkpoints from the disk, except these and any that are being uploaded."""
         in_transit = self._upload.checkpoints if self.is_uploading else ()
-        kept = {digest for checkpoint in (*checkpoints, *in_transit) for digest in self._list_files(checkpoint)}
+        kept: set[str] = set()
+        for checkpoint in (*checkpoints, *in_transit):
+            kept.update(self._list_files(checkpoint))
         for path in self._directory.iterdir():
             if path.name not in kept:
                 path.unlink()
@@ -209,7 +212,7 @@ class CheckpointManager:
         return not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
 
     def _count_due_uploads(self, snapshot: JobSnapshot) -> int:
-        """Return how often a swarm with local steps has had `checkpoint_rounds` records since the newest upload."""
+        """Count the intervals of `checkpoint_rounds` records since the last upload, or 0 without local steps."""
         spec = self._session.spec
         if not spec.round_kind.checkpoints_by_rounds or not snapshot.plan.recorded_steps:
             return 0
@@ -218,7 +221,8 @@ class CheckpointManager:
     def _start_upload(self, snapshot: JobSnapshot, *, is_needed: bool, best: str | None = None) -> None:
         self.close()
         plan = snapshot.plan
-        checkpoints = [digest for digest in (plan.checkpoint or self._session.spec.start.checkpoint, best) if digest]
+        newest = plan.checkpoint or self._session.spec.start.checkpoint
+        checkpoints = [digest for digest in (newest, best) if digest]
         self._upload = _Upload(
             checkpoints=checkpoints, steps=plan.recorded_steps, rounds=snapshot.job.rounds, is_needed=is_needed
         )
@@ -244,7 +248,8 @@ class CheckpointManager:
                     warnings.warn(error)
                 continue
             if not upload.is_over.is_set():
-                self._uploaded_steps, self._uploaded_rounds = upload.steps, upload.rounds
+                self._uploaded_steps = upload.steps
+                self._uploaded_rounds = upload.rounds
                 upload.is_over.set()
                 self._session.wake()  # A vote may be waiting for this upload.
 

@@ -82,7 +82,8 @@ class RewardMeasurement:
             raise StoppedError("the evaluation is cancelled")
 
     def _make_responder(self, prompts: Prompts, sampling: SamplingSection, group_size: int) -> RemoteResponder:
-        session, weights = self._session, digest_weights(self._weights)
+        session = self._session
+        weights = digest_weights(self._weights)
         exchange = self._exchange.model_copy(update={"validation_row": prompts.seeds[0]})  # A seed is the row's number.
         responder = RemoteResponder(session.job_id, session.spec, exchange, weights=weights, ask=self._ask)
         return responder.begin(prompts, sampling, group_size)

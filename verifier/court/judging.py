@@ -82,11 +82,12 @@ def count_turns(
     """
     num_upheld = len(case.countersignatures)
     num_needed = countersignatures - num_upheld
-    judges = set(admitted) - {case.report.reporter, *case.blind_judges, *(ruling.verifier for ruling in case.rulings)}
+    have_ruled = {ruling.verifier for ruling in case.rulings}
+    judges = set(admitted) - {case.report.reporter, *case.blind_judges, *have_ruled}
     is_decided = num_needed <= 0 or len(case.rulings) - num_upheld >= _MAX_DISSENTS
     if is_decided or account not in judges:
         return None
-    # The accused key shuffles the order, so that the work is shared.
+    # Hashing with the accused worker's key gives each worker's cases another order, so the judges share the work.
     order = sorted(judges, key=lambda judge: (judge not in with_class, digest_blob((case.report.key + judge).encode())))
     # The first `num_needed` judges start at once, and each further judge waits one more turn.
     return max(0, order.index(account) - num_needed + 1)
@@ -148,7 +149,7 @@ class Judge:
         self._due: list[_DueReplay] = []  # The replays that were due at the last poll, and have not started.
         self._replays: list[_Progress] = []
         self._served_at: dict[str, float] = {}
-        # The participant's own directory holds only jobs.
+        # This is outside the participant's directory, in which `remove_old_files` deletes all but the jobs' folders.
         self._directory = participant.directory.with_name(f"{participant.directory.name}.cases")
         self._warnings = WarningLog(log)
 
@@ -214,11 +215,14 @@ class Judge:
                     if counts[signed.signer] <= _MAX_MESSAGES_PER_SIGNER:
                         docket.messages.append(Signed(message, signed.digest, signed.signer, signed.envelope))
                         docket.is_settled = False
-            docket.feed_id, docket.position, has_more = page.feed_id, page.position, page.more
+            docket.feed_id = page.feed_id
+            docket.position = page.position
+            has_more = page.more
 
     @disk_errors()
     def _advance_job(self, job_id: str, docket: _Docket) -> list[_DueReplay]:
-        participant, chain = self._participant, self._participant.chain
+        participant = self._participant
+        chain = self._participant.chain
         block = chain.confirmed_block()
         job = chain.market.get_job(job_id, block=block)
         spec = docket.spec = docket.spec or require_job_file(participant, job)
@@ -286,8 +290,8 @@ class Judge:
     def _start_replays(self, threads: Executor) -> None:
         """Start replays, for the reporters that have waited longest.
 
-        A reporter's largest stake goes first, so cheap decoys cannot outlast a large case. Among equal stakes, a case
-        whose replay has failed goes last.
+        A reporter's largest stake goes first, so a large case does not queue behind cheap decoys. Among equal stakes,
+        a case whose replay has failed goes last. A running replay is never preempted.
         """
         self._due.sort(
             key=lambda item: (
@@ -308,7 +312,9 @@ class Judge:
 
     def _replay(self, item: _DueReplay) -> Ruling:
         """Download and judge a case. Any error means that this machine cannot rule on the case now."""
-        participant, policy, case = self._participant, self._policy, item.case
+        participant = self._participant
+        policy = self._policy
+        case = item.case
         folder = self._directory / case.id
         try:
             spec = choose_reported_class(participant.coordinator, case.report, item.spec)
@@ -353,7 +359,8 @@ class Judge:
                 progress.ruling = progress.replay.result()
             progress.attempts += 1
             pause = self._participant.idle_seconds * 2 ** min(progress.attempts, _MAX_DOUBLINGS)
-            progress.replay, progress.retry_at = None, self._clock.now() + pause
+            progress.replay = None
+            progress.retry_at = self._clock.now() + pause
         self._replays = [progress for progress in self._replays if progress.replay is not None]
 
     def _publish_ruling(self, case: Case, ruling: Ruling) -> None:
@@ -372,7 +379,8 @@ class Judge:
 
     def _send_slash(self, case: Case, progress: _Progress) -> None:
         """Send a slash that has enough proven countersignatures, in this signer's turn."""
-        participant, needed = self._participant, self._deployment.countersignatures
+        participant = self._participant
+        needed = self._deployment.countersignatures
         countersignatures = dict(islice(case.countersignatures.items(), needed))
         signers = [*countersignatures, case.report.reporter]
         if len(countersignatures) < needed or participant.account not in signers or case.signature is None:
@@ -393,12 +401,11 @@ class Judge:
 
 def _find_bogus_reporters(cases: Collection[Case], judge: str) -> set[str]:
     """Return the reporters that have reached `_MAX_BOGUS_REPORTS`. Only the judge's own rulings count."""
-    counts = Counter(
-        case.report.reporter
-        for case in cases
-        for ruling in case.rulings
-        if ruling.verifier == judge and ruling.outcome != "upheld"
-    )
+    counts: Counter[str] = Counter()
+    for case in cases:
+        for ruling in case.rulings:
+            if ruling.verifier == judge and ruling.outcome != "upheld":
+                counts[case.report.reporter] += 1
     return {reporter for reporter, count in counts.items() if count >= _MAX_BOGUS_REPORTS}
 
 

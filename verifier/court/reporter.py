@@ -77,7 +77,8 @@ class Reporter:
         log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.trigger, details)
 
         evidence = digest_blob(blobs[-1]) if blobs else None
-        # The other verifiers wait only for a while, so a finding before the record does not wait for the tensors.
+        # The other verifiers delay their votes only for a limited time. So before the record, a finding uploads just
+        # the small index of the evidence, and the tensors follow with the report.
         finding_blobs, paid = blobs[-1:], None
         if paid_round is not None and fault.audit is not None:
             step, tensors = pack_step(fault.audit.claim)
@@ -102,7 +103,8 @@ class Reporter:
 
     def _report(self, lease: Lease, audit: FailedAudit, blobs: list[Blob]) -> None:
         assert audit.result is not None
-        session, participant = self._session, self._session.participant
+        session = self._session
+        participant = self._session.participant
         report = Report(
             job=session.job_id,
             accused=lease.id,

@@ -59,7 +59,7 @@ class Inspection:
     """A job's estimated memory and time on this machine. Without a measured machine, the times are 0.
 
     Attributes:
-        paid_seconds: The billable time of a step. See `estimates.machines.verifier_seconds`.
+        paid_seconds: The billable time of a step. See `node.estimates.machines.verifier_seconds`.
         compute_seconds: The part of that time in which the verifier computes.
         audit_seconds: The time of one audit, with all local steps.
         start_seconds: The time for which the start fee pays. See `JobWorkload.start_seconds`.
@@ -75,7 +75,8 @@ class Inspection:
     def remaining_seconds(self, job: Job) -> float:
         """Return this verifier's remaining compute time for the job, up to the job's deadline."""
         seconds_left = max(0, job.terms.deadline - job.time)
-        return min((job.terms.steps - job.recorded_steps) * self.compute_seconds, self.demand.time_share * seconds_left)
+        steps_left = job.terms.steps - job.recorded_steps
+        return min(steps_left * self.compute_seconds, self.demand.time_share * seconds_left)
 
 
 def measure_capacity(machine: Machine | None) -> Resources:
@@ -98,7 +99,8 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     policy.require_model_access(spec.model, job.submitter)
     policy.require_named_workers(spec.model, job.terms.allowed_workers)
     data = None if job.is_accepted else _download_inputs(participant.coordinator, job, spec)
-    devices, stopping = participant.devices, participant.stopping
+    devices = participant.devices
+    stopping = participant.stopping
     with closing(ChildProcess(stopping=stopping)) as child:
         if not policy.listed_classes:  # Only a probe of the device can tell whether this machine has the job's class.
             implementation = None
@@ -118,7 +120,8 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
 
 
 def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState:
-    chain, is_public = participant.chain, may_be_public(spec.model)
+    chain = participant.chain
+    is_public = may_be_public(spec.model)
     admitted = chain.registry.list_verifiers()
     listings = (item for item in participant.coordinator.get_listings() if item.role == "verifier")
     judges = (item for item in listings if is_public or item.serves_private_model(job.submitter))
@@ -138,6 +141,7 @@ def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) ->
     digest = spec.start.checkpoint
     if digest:
         manifest = coordinator.get_blob(job.id, digest, max_bytes=MAX_INDEX_BYTES)
+        # A missing manifest stands in for its stages, so that the check below fails.
         stages = [digest] if manifest is None else CheckpointManifest.for_stages(manifest, job.terms.stages).stages
         if not all(coordinator.has_blob(job.id, stage) for stage in stages):
             raise CoordinatorUnavailableError("the checkpoint from which it starts is not uploaded yet")
@@ -152,7 +156,7 @@ def _inspect(
 ) -> Inspection:
     """Run the checks that read the untrusted model and data. Call this function in a child process.
 
-    `data` is None for an accepted job, which the checks of the data, the disk and the speed can no longer refuse.
+    `data` is None if the job is already accepted. The checks of the data, the disk and the speed are then skipped.
     """
     if machine is not None and machine.classes:  # Otherwise `enter_classes` has set the limit that the device allows.
         limit_memory()

@@ -61,7 +61,7 @@ class JobVerifier:
         self._clock = participant.clock
         self._warnings = WarningLog(log)
         self._round: AnyRound | None = None
-        self._feed_id: str | None = None  # The feed that the round reads. A coordinator that loses it starts another.
+        self._feed_id: str | None = None  # The feed that the round reads. The id changes if the feed is lost.
         self._is_first_round_of_feed = True
         self._idle_record: str | None = None
         self._busy_at = self._clock.now()
@@ -75,7 +75,9 @@ class JobVerifier:
 
         The function keeps no tensors alive, and raises CoordinatorUnavailableError.
         """
-        session, participant, shard = self._session, self._session.participant, self._state.shards.missing
+        session = self._session
+        participant = self._session.participant
+        shard = self._state.shards.missing
         if shard is not None:
             return lambda job: participant.coordinator.has_blob(job.id, shard)
         if not self._state.answers.is_suspended:
@@ -125,7 +127,10 @@ class JobVerifier:
             return True
 
     def _finish_draws(self, failure: Exception) -> None:
-        """Advance only the open draws, and raise `failure` at their end. So no message can save a drawn cheat."""
+        """Advance only the open draws, and raise `failure` at their end.
+
+        Otherwise a cheat could escape its audit by sending a message that crashes the loop.
+        """
         draws, session = self._state.draws, self._session
         draws.advance(session.snapshot, reads_feed=False)
         is_too_late = self._clock.now() - self._failed_at > session.participant.chain.deployment.slashable_period
@@ -199,7 +204,9 @@ class JobVerifier:
 
     def _sync_round(self, snapshot: JobSnapshot) -> AnyRound:
         """Return the current round. Begin a new round after a record, and when the coordinator has lost the feed."""
-        state, session, plan = self._state, self._session, snapshot.plan
+        state = self._state
+        session = self._session
+        plan = snapshot.plan
         previous, feed_id = self._round, session.feed.id
         is_new_feed = feed_id != self._feed_id
         if previous is not None and previous.start.plan.parent == plan.parent and not is_new_feed:
@@ -224,7 +231,7 @@ class JobVerifier:
             kept = state.evaluator.list_candidates() + [step.checkpoint for step in drawn]
             state.checkpoints.keep_only([digest_blob(state.checkpoints.newest), *kept])
             clear_spool(session, drawn)
-            # Winding down takes only one early record, because each record costs the verifiers gas.
+            # A job that winds down is suspended after one record, because each record costs the verifiers gas.
             state.answers.is_suspended = state.answers.is_winding_down
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         drawn_workers = [worker for step in drawn for worker in step.plan.members]
@@ -256,7 +263,7 @@ class JobVerifier:
 
     @property
     def _owes_audits(self) -> bool:
-        """Whether proofs wait to be sent again, or a swarm has open draws for which the process is worth starting."""
+        """Whether proofs wait to be sent again, or a swarm has open draws and the job's process can still run."""
         if self._proofs.backlog and not self._refusal:
             return True
         return self._round is not None and self._round.can_compute and not self._state.draws.is_idle
@@ -280,7 +287,8 @@ class JobVerifier:
 
     def _is_watching(self, snapshot: JobSnapshot) -> bool:
         """Return whether this verifier is connected and can vote, and enough verifiers work to sign a record."""
-        presence, account = self._presence, self._session.participant.account
+        presence = self._presence
+        account = self._session.participant.account
         has_verifiers = has_threshold(
             snapshot.job, presence.statuses, ["working"], account=account, contact_seconds=self._contact_seconds
         )

@@ -219,7 +219,7 @@ class JobTable:
                 return
 
     def _start_inspections(self) -> None:
-        """Inspect new jobs. One submitter cannot take all places, and often refused submitters come last."""
+        """Inspect new jobs. Each submitter gets one at a time, and those with the most refusals come last."""
         submitters = {entry.job.submitter for entry in self._entries.values() if entry.task == "inspect"}
         now = self._clock.now()
         waiting = [entry for entry in self._entries.values() if entry.is_ready(now) and entry.inspection is None]
@@ -271,11 +271,13 @@ class JobTable:
     def _find_competing(self) -> list[tuple[_Entry, Inspection]]:
         """Return the jobs that are being verified, or could be."""
         now = self._clock.now()
-        return [
-            (entry, entry.inspection)
-            for entry in self._entries.values()
-            if entry.inspection is not None and (entry.task == "verify" or (entry.is_ready(now) and entry.needs_model))
-        ]
+        competing = []
+        for entry in self._entries.values():
+            if entry.inspection is None:
+                continue
+            if entry.task == "verify" or (entry.is_ready(now) and entry.needs_model):
+                competing.append((entry, entry.inspection))
+        return competing
 
     def _assign_capacity(self) -> None:
         """Start the jobs whose turn has come. To make room, stop later jobs that still wait for other verifiers."""
@@ -335,7 +337,7 @@ class JobTable:
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data
                 log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.describe_classes())
-                self._set_status(entry, "accepted")  # If the last obstacle returns, it is logged again.
+                self._set_status(entry, "accepted")  # Clear the reason, so that a recurring error is logged again.
                 folder = participant.directory / job.id
                 qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
                 context = JobContext(
@@ -362,7 +364,9 @@ class JobTable:
 
     def _start_task(self, entry: _Entry, task: _Task, function: Callable[[Participant], None]) -> None:
         outcome: Future[None] = Future()
-        entry.task, entry.outcome, entry.stopping = task, outcome, threading.Event()
+        entry.task = task
+        entry.outcome = outcome
+        entry.stopping = threading.Event()
         entry.task_record = entry.job.newest_record
         participant = replace(self._participant, stopping=entry.stopping)
 
@@ -396,7 +400,8 @@ class JobTable:
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             # A file that is still being uploaded is asked for again soon, because that costs little.
             is_cheap = task != "verify" and not isinstance(error, JobUnavailableError)
-            pause = self._participant.idle_seconds * 2 ** min(entry.failures, 1 if is_cheap else _MAX_DOUBLINGS)
+            max_doublings = 1 if is_cheap else _MAX_DOUBLINGS
+            pause = self._participant.idle_seconds * 2 ** min(entry.failures, max_doublings)
             entry.failures += 1
             self._set_status(entry, "queued" if task == "verify" else entry.status[0], str(error))
         except Exception as error:
@@ -429,7 +434,8 @@ class JobTable:
                 is_up_to_date = status == sent_status and self._clock.now() < renew_at
                 if entry.task == "verify" or is_up_to_date:
                     continue
-                is_final = send_status(self._participant, job_id, "verifier", *status) and status[0] == "refused"
+                was_sent = send_status(self._participant, job_id, "verifier", *status)
+                is_final = was_sent and status[0] == "refused"
                 sent[job_id] = status, float("inf") if is_final else self._clock.now() + interval
 
 

@@ -2,8 +2,8 @@
 
 1. While a worker's question is open, the worker's clock and the timer of a swarm's cut stand still.
 2. A step may wait for `rounds.reply_seconds`. Longer waits add up over the steps.
-3. After `MAX_OVERDUE_SECONDS` of them, or a refusal, the verifier samples the question's turns. False tokens cost the
-   worker its slot and its deposit, and the job goes on.
+3. When they reach `MAX_OVERDUE_SECONDS`, or the submitter refuses a question, the verifier samples the step itself.
+   The question is *true* if it has the same tokens. If not, the worker loses its slot and deposit, and the job goes on.
 4. The verifier repeats a true question under its own key, so that the question outlives the worker's lease.
    The job then *winds down*: a record pays the finished steps, and the job is suspended as in `verifier.rounds.shards`.
 5. `verifier.jobs.table` resumes the job once the repeated questions are answered.
@@ -33,7 +33,7 @@ class AnswerCheck:
     Attributes:
         open_questions: The question for whose answer each replica waits.
         is_winding_down: Whether the job will be suspended once its finished steps are paid.
-        is_suspended: Whether the workers may leave. Workers rely on that, so an answer does not reset this.
+        is_suspended: Whether the workers may leave. A late answer does not reset this, as they may be leaving.
         paused_seconds: The time of this round in which any replica may have waited for an answer.
     """
 
@@ -132,7 +132,10 @@ def can_resume(job: Job, *, feed: Feed, answering_key: str, asker: str, steps: i
 
 def _awaits_answers(feed: Feed, answering_key: str, asker: str) -> bool:
     """Return whether a verifier's key has repeated a question of a step, and that question is still open."""
-    own = (signed.message for signed in feed.messages(QuestionMessage) if signed.signer == asker)
-    repeated = (question for question in own if question.exchange.validation_row is None)
-    responses = (feed.find_response(answering_key, question) for question in repeated)
-    return not all(response and response.blob for response in responses)
+    for signed in feed.messages(QuestionMessage):
+        question = signed.message
+        if signed.signer == asker and question.exchange.validation_row is None:
+            response = feed.find_response(answering_key, question)
+            if response is None or not response.blob:
+                return True
+    return False

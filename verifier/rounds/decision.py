@@ -118,7 +118,7 @@ def decide_round_ends(
 
 def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule) -> RoundEnd | None:
     """Return the end of the round, or None if the round should continue."""
-    # A record can drop one lease per slot. If a slot has two, drop the older lease now.
+    # A record can drop one lease per slot. The descending order lets the oldest lease overwrite the others.
     oldest = {worker.slot: worker for worker in sorted(summary.drops, reverse=True)}
     dropped = {worker: summary.drops[worker] for worker in oldest.values()}
 

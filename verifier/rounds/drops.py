@@ -83,7 +83,8 @@ class DropCheck:
         worker = tracker.awaited_worker
         if worker is None:
             return None
-        job, leases = self._state.snapshot.job, self._state.snapshot.leases
+        job = self._state.snapshot.job
+        leases = self._state.snapshot.leases
         members = [leases[member] for member in tracker.members]
         is_staffed = all(member.id in job.holders for member in members)
         droppable = find_droppable(members, job, self._clocks.witnessed)
@@ -145,8 +146,10 @@ class DropCheck:
 
     def _find_laggard_drops(self) -> dict[LeaseId, Reason]:
         """Return the laggards to drop. An unpaid laggard first gets time to leave, as a drop would burn its deposit."""
-        job, session = self._state.snapshot.job, self._context.session
-        rounds, chain = session.spec.rounds, session.participant.chain
+        job = self._state.snapshot.job
+        session = self._context.session
+        rounds = session.spec.rounds
+        chain = session.participant.chain
         seconds_to_leave = rounds.step_seconds + rounds.timeout_seconds + chain.network.contact_seconds
         drops = {}
         for worker, asked_at in self._clocks.asked_at.items():
@@ -162,7 +165,7 @@ class DropCheck:
     def _may_be_job_fault(self, tracker: ReplicaTracker, wait: Wait) -> bool:
         """Return whether the job itself may be why a worker is overdue, for example because steps are too slow."""
         has_other_delivered = any(other.result().steps for other in self._trackers if other is not tracker)
-        # In GRPO the submitter answers each replica by itself, so another replica's update shows nothing.
+        # In GRPO the submitter can give bad answers to just one replica, so another's update proves nothing.
         if (has_other_delivered and not tracker.read_questions()) or tracker.has_tried_awaited_step:
             return False
         if wait.deadline.cause is not Cause.LOST_CONTACT:

@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 class StorageCheck:
-    """Repeats a worker's downloads and uploads, with a contact period between two checks.
+    """Tests the transfers that a worker needs, at most once every `Network.contact_seconds`.
 
     Attributes:
         refusal: The error with which the coordinator refuses a blob of an update's size, or None.
@@ -34,7 +34,7 @@ class StorageCheck:
         self._next_check = -math.inf
 
     def find_obstacle(self, snapshot: JobSnapshot, *, is_overdue: bool, is_reported: bool) -> bool:
-        """Return whether the storage has just been found to hold workers up. A lost blob is uploaded again.
+        """If a check is due, return whether it finds a lost blob or full storage. Restore any lost blob.
 
         Args:
             is_overdue: Whether the deadline of an awaited worker has passed.
@@ -51,22 +51,24 @@ class StorageCheck:
         if clock.now() < self._next_check or self._checkpoints.is_awaited:
             return False
         try:
-            is_lost = self._restore_data() or self._checkpoints.upload_if_lost(snapshot)
+            has_obstacle = self._restore_data() or self._checkpoints.upload_if_lost(snapshot)
             if is_reported:
                 self._store_probe()
             self.refusal = None
         except RequestRefusedError as error:
             if not error.lacks_room:
                 raise
-            is_lost, self.refusal = True, str(error)
+            has_obstacle = True
+            self.refusal = str(error)
         # Count the pause from the end of this check. Workers' clocks stand still during a check, so back-to-back
         # checks would postpone every timeout.
         self._next_check = clock.now() + self._participant.chain.network.contact_seconds
-        return is_lost
+        return has_obstacle
 
     def _restore_data(self) -> bool:
         """Return whether the coordinator had lost the job's data, which is then uploaded again."""
-        session, coordinator = self._context.session, self._participant.coordinator
+        session = self._context.session
+        coordinator = self._participant.coordinator
         if coordinator.has_blob(session.job_id, session.spec.data.digest):
             return False
         data = read_blob(self._participant.directory / session.job_id, session.spec.data.digest)

@@ -89,7 +89,8 @@ class Round(ABC, Generic[TrackerT]):
 
     def read_shards(self) -> None:
         """Read the data of all awaited steps, or note why that fails. Raises MissingShardError in a starved job."""
-        shards, snapshot = self._state.shards, self._state.snapshot
+        shards = self._state.shards
+        snapshot = self._state.snapshot
         shards.check_missing(snapshot.job)
         first_failure = None
         if self._state.newcomers.list_awaited(snapshot):
@@ -148,7 +149,7 @@ class Round(ABC, Generic[TrackerT]):
         """
         tracker = self.trackers[index]
         if self._lacks_audits(tracker):
-            # The accepted steps are not kept, so check this replica's round again from its start.
+            # The tensors of accepted steps are not kept, so check this replica's round again from its start.
             self.trackers[index] = self._make_tracker(tracker.replica_plan)
             return True
         if not tracker.is_open:
@@ -166,7 +167,7 @@ class Round(ABC, Generic[TrackerT]):
         members = tracker.members
         if status is StepStatus.ACCEPTED:
             self._state.clocks.excuse(members, self._session.spec.update_seconds)
-            # Called for its side effect: it notes who accused this step wrongly, before they cause more audits.
+            # Called for its side effect: peers that have wrongly accused this step are ignored from now on.
             self._find_accusations(tracker)
         elif status is StepStatus.REFUSED:
             self._publish_fault(tracker)
@@ -282,7 +283,9 @@ class Round(ABC, Generic[TrackerT]):
             flagged: The paid replicas of a swarm that the EMA check has flagged.
             left_out: See `VoteMessage.left_out`.
         """
-        session, checkpoints, plan = self._session, self._state.checkpoints, self.start.plan
+        session = self._session
+        checkpoints = self._state.checkpoints
+        plan = self.start.plan
         paid = self._list_paid(end)
         manifest = self._manifests[end.results] if paid else checkpoints.newest
         # A job that ends before its first roster has no checkpoint, as in the vote of an `IdleJobVoter`.

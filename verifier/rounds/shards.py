@@ -29,7 +29,7 @@ class ShardCheck:
 
     Attributes:
         missing: The digest of the awaited shard, or None.
-        is_suspended: Whether the workers may leave. Workers rely on that, so the shard's arrival does not reset this.
+        is_suspended: Whether the workers may leave. A late shard does not reset this, as they may be leaving.
     """
 
     def __init__(self, context: JobContext) -> None:
@@ -84,7 +84,11 @@ class ShardCheck:
 
     def find_lost(self, awaited: Iterable[range]) -> bool:
         """Return whether the coordinator lacks a shard of these batches, although this verifier may have a copy."""
-        lost = {digest for batches in awaited for digest in self._list_shards(batches) if not self._is_stored(digest)}
+        lost = set()
+        for batches in awaited:
+            for digest in self._list_shards(batches):
+                if not self._is_stored(digest):
+                    lost.add(digest)
         self._lost |= lost
         self._checked -= lost
         if lost:

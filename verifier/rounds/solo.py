@@ -136,14 +136,15 @@ class SoloTracker(ReplicaTracker):
         return StepStatus.ACCEPTED
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
-        """Name the updates without an audit key, and replay the optimizer with the published gradients."""
+        """Declare the updates without an audit key, and replay the optimizer with the published gradients."""
         keyless = [update for update in step.updates if not _has_key(update)]
-        for update in keyless:  # No audit is owed for a keyless update that the verifier has named.
+        for update in keyless:  # An unsigned proof tells readers that this update cannot be proven.
             self._context.checker.proofs.publish(update.signed, key=None)
         # A step with a keyless stage cannot be the spare, but may be the only step that proves the other stages.
-        fault = self._audit_unproven(step) if 0 < len(keyless) < len(step.updates) else None
-        if fault:
-            return fault
+        if 0 < len(keyless) < len(step.updates):
+            fault = self._audit_unproven(step)
+            if fault:
+                return fault
 
         states = []
         for model, state, update in zip(self._context.stages, self.states, step.updates, strict=True):
@@ -153,7 +154,8 @@ class SoloTracker(ReplicaTracker):
                 states.append(apply_gradient(model, state, gradient, config=self._config, position=self.cursor))
             except NonFiniteError as error:
                 return StageFault(stage=model.stage, cursor=self.cursor, reason=str(error))
-        self.states, self._weights = states, [state.weights for state in states]
+        self.states = states
+        self._weights = [state.weights for state in states]
         if not all(map(self._context.checker.has_passed, step.updates)):
             self._num_candidates += 1
             if secrets.randbelow(self._num_candidates) == 0:

@@ -25,6 +25,7 @@ from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.costs.fees import runs_at_loss
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
 from sentinel_market.utils.blobs import digest_blob
@@ -154,7 +155,10 @@ class SwarmRound(Round["SwarmTracker"]):
         summary = self._summarize(pays=not self._has_diverged)
         if self._state.shards.missing or self._state.answers.blocks_next_round:
             # Wait only for the replicas that have data, and start no further round: the others would become laggards.
-            working = [member for tracker in filter(self._may_earn, self.trackers) for member in tracker.members]
+            working: list[LeaseId] = []
+            for tracker in self.trackers:
+                if self._may_earn(tracker):
+                    working.extend(tracker.members)
             summary = replace(summary, expected=working, eligible=())
         compute_ms = dict(summary.compute_ms)
         late = set()
@@ -195,9 +199,10 @@ class SwarmRound(Round["SwarmTracker"]):
             Whether local steps were computed.
         """
         reports = [tracker for tracker in self.trackers if tracker.reports_nan]
-        # An update, or the report of a lower replica, may arrive after this verifier has computed a report's steps.
-        # Verifiers that saw that message first never computed those steps, so forget the verdict to agree with them.
-        for tracker in reports if self._accepted else reports[1:]:
+        # Only the first report is tested, and only while no update has arrived. A later message can supersede a report
+        # that was tested here. Peers that saw that message in time never tested it, so forget the verdict to agree.
+        superseded = reports if self._accepted else reports[1:]
+        for tracker in superseded:
             tracker.fault = tracker.failure = None
         if self._accepted or not reports or any(map(self.drops.find_wait, self.trackers)):
             return False
@@ -252,13 +257,16 @@ class SwarmRound(Round["SwarmTracker"]):
             NonFiniteError: The optimizer step overflows, or a step from the job's final weights diverges.
             ProcessFailedError: The job's process has failed. The call can be repeated.
         """
-        checkpoints, snapshot = self._state.checkpoints, self._state.snapshot
+        checkpoints = self._state.checkpoints
+        snapshot = self._state.snapshot
         config = training_config(self._session.spec)
         position = snapshot.plan.recorded_steps
         steps = range(position, position + sum(tracker.steps for tracker in paid))
         # Only the loss check of local steps needs the device, for which a running replay is set aside.
         device = self._context.checker.device if config.has_local_steps else nullcontext()
-        state_digests, update_digests, left_out = [], [], []
+        state_digests = []
+        update_digests = []
+        left_out = []
         for model in self._context.stages:
             with device:
                 merge = merge_round(
@@ -275,7 +283,7 @@ class SwarmRound(Round["SwarmTracker"]):
             left_out += [paid[index].replica for index in merge.left_out]
             del merge  # Only one stage is in memory at a time.
         manifest = checkpoints.write_manifest(state_digests, update_digests)
-        # No worker trains from the final weights, and the last draws come too late to keep the job from succeeding.
+        # No worker trains from the final weights, so only a trial step can show divergence before the job completes.
         if steps.stop == self._session.spec.training.steps and self.can_compute:
             paid[0].run_trial_step(checkpoints.read_weights(digest_blob(manifest)))
         return manifest, tuple(left_out)
@@ -343,13 +351,14 @@ class SwarmTracker(ReplicaTracker):
             compute_pipeline_updates(context.stages, weights, batch, config=config, make_responder=make_script)
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
-        spec, corpus = self._context.session.spec, self._context.corpus
+        spec = self._context.session.spec
+        corpus = self._context.corpus
         self.inbox.store(step, list_shards(spec, corpus, self.batches))
         read_row = partial(read_replica_row, spec, corpus, self.replica, self.cursor)
         for update in step.updates:
             contribution = Contribution.for_batch(update.claim.batch, update.claim.update.gradient, self._config)
             # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
-            # The update is mapped and validated once. The own-rows cosine then reads only one layer of that map.
+            # The update is memory-mapped and validated once. The own-rows cosine then reads only one of its layers.
             load = cache(partial(self.inbox.read_update, update.stage))
             self.contributions.append(replace(contribution, load=load, read_row=read_row))
             self._context.checker.contributions[update.signed.digest] = self.contributions[-1]

@@ -51,7 +51,8 @@ class RecordSender:
 
     def send_if_due(self, snapshot: JobSnapshot) -> None:
         """Count the votes, and send. Raises ChainUnavailableError or TransactionRejectedError."""
-        chain, clock = self._participant.chain, self._participant.clock
+        chain = self._participant.chain
+        clock = self._participant.clock
         quorum = find_quorum(self._feed.messages(VoteMessage), snapshot, chain.domain)
         if quorum is None:
             return

@@ -102,7 +102,7 @@ class StepChecker:
         flagged: The replicas with a step that the EMA check has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
         contributions: This round's accepted updates in a swarm, by their digests, for the own-rows cosine.
-        false_questions: The steps in which a worker has asked about other tokens than the model samples.
+        false_questions: The steps in which a worker has sent the submitter tokens that the model does not sample.
         suspects_divergence: Whether a replay has given NaN or Inf, so that a swarm must test its newest weights.
         device: Every computation on the stages holds this lock.
     """
@@ -147,7 +147,7 @@ class StepChecker:
 
     def begin_round(self, num_replicas: int) -> None:
         """Forget the results of the previous round, and begin a round in which this many replicas work."""
-        if self._config.replicas > 1:  # One card audits all replicas, so false alarms are limited per round.
+        if self._config.replicas > 1:  # One device audits all replicas, so false alarms are limited per round.
             self._target_rate = FALSE_ALARMS_PER_ROUND / max(1, num_replicas)
         self.proven.clear()
         self.flagged.clear()
@@ -182,7 +182,7 @@ class StepChecker:
             trigger = self._find_trigger(update, ema_result, must_audit)
             if trigger:
                 triggers[update.stage] = trigger
-        # Unsigned scores cost only the deposit, so they must not hide false tokens or gradients from an audit.
+        # Unsigned scores cost only the deposit. Audit the step anyway, or a cheat could use them to avoid a slash.
         has_signed_scores = self._has_signed_scores(step.updates[0])
         if not has_signed_scores:
             triggers[0] = Trigger.RULE, _UNSIGNED_SCORES
@@ -287,7 +287,8 @@ class StepChecker:
 
     def _has_signed_scores(self, update: SignedStepClaim) -> bool:
         """Return whether the submitter has signed an update's own episodes and scores, if the update has any."""
-        message, completions = update.signed.message, update.claim.update.completions
+        message = update.signed.message
+        completions = update.claim.update.completions
         if completions is None:
             return True
         assert isinstance(message, UpdateMessage)
@@ -378,5 +379,7 @@ def _check_audit_key(message: StepMessage, audit: AuditResult) -> AuditResult:
 
 def _find_flag(flags: Sequence[EmaFlag], stage: int) -> EmaFlag | None:
     """Return the first flag of a stage, or else the first flag of the step."""
-    own_flags = [flag for flag in flags if flag.stream.stage == stage]
-    return next(iter(own_flags or flags), None)
+    for flag in flags:
+        if flag.stream.stage == stage:
+            return flag
+    return flags[0] if flags else None

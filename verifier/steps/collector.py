@@ -114,12 +114,17 @@ class StepSource:
         A stage that has flooded the feed is blamed instead, because the flood may have evicted that stage's tensor
         messages from the neighbours' caches.
         """
-        feed = self._session.feed
-        flooding = (stage for stage, member in enumerate(self.members) if feed.has_overflowed(member, self.cursor))
-        return next(flooding, missing[0].stage) if missing else None
+        if not missing:
+            return None
+        for stage, member in enumerate(self.members):
+            if self._session.feed.has_overflowed(member, self.cursor):
+                return stage
+        return missing[0].stage
 
     def _find(self, kind: type[M], stage: int, part: tuple[str, int] | None = None) -> Signed[M] | None:
-        feed, worker, plan = self._session.feed, self.members[stage], self.plan
+        feed = self._session.feed
+        worker = self.members[stage]
+        plan = self.plan
         return feed.find_step_message(kind, worker, plan.run, replica=plan.replica, cursor=self.cursor, part=part)
 
 
@@ -202,7 +207,8 @@ class StepCollector:
     def _take_tensor(self, expected: ExpectedMessage, signed: SignedPart) -> bool:
         """Check and store a tensor that one stage sent to another. Return False if the tensor's blob is missing."""
         stage, index = expected.stage, expected.microbatch
-        model, microbatch = self._stages[stage], self._inputs[stage][index]
+        model = self._stages[stage]
+        microbatch = self._inputs[stage][index]
         blob = self._source.fetch(signed.message.blob, max_output_bytes(model, self._config))
         if blob is None:
             return False
@@ -227,7 +233,9 @@ class StepCollector:
 
     def _take_update(self, expected: ExpectedMessage, signed: SignedPart) -> bool:
         """Check a stage's update against the signed digests, and store it. Return False if the blob is missing."""
-        stage, message, source = expected.stage, signed.message, self._source
+        stage = expected.stage
+        message = signed.message
+        source = self._source
         assert isinstance(message, UpdateMessage)
         model = self._stages[stage]
         if message.previous != self._previous[stage]:
@@ -249,7 +257,7 @@ class StepCollector:
         self._require_signed(stage, claim, message.claim)
         if (message.loss, message.metrics) != encode_metrics(step_metrics(claim.update, self._config)):
             raise MalformedError("the stated loss or metrics do not follow from the update")
-        # No proof is owed for an update without a key, so this cannot wait for an audit.
+        # No proof is owed for an update without a key, so every update is checked for a missing key.
         if message.audit_key is None and update.gradient is not None and not update.gradient.is_zero():
             raise MalformedError("the update has a gradient, but states no audit key")
 

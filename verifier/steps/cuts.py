@@ -36,7 +36,8 @@ def make_cut(session: JobSession, snapshot: JobSnapshot) -> CutMessage:
 
 def find_cut(session: JobSession, snapshot: JobSnapshot) -> Signed[CutMessage] | None:
     """Return the cut message that completes the threshold of verifiers, or None if too few have posted a cut."""
-    feed, expected = session.feed, make_cut(session, snapshot)
+    feed = session.feed
+    expected = make_cut(session, snapshot)
     signers: set[str] = set()
     for signed in sorted(feed.messages(CutMessage), key=feed.find_rank):
         if signed.message == expected and snapshot.is_verifier(signed.signer):

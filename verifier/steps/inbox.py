@@ -1,6 +1,6 @@
 """Download the blobs of a swarm's replica to the disk. Messages after the cut (`verifier.steps.cuts`) are ignored.
 
-The blobs are decoded only for a check, an audit or the merge. Large blobs are mapped, so a verifier's memory does not
+The blobs are decoded only for a check, an audit or the merge. Large blobs are memory-mapped, so memory use does not
 grow with the number of replicas.
 """
 
@@ -118,7 +118,8 @@ class Inbox(StepSource):
         if not self.missing or self.find_failure(self.missing[0].stage) is not None:
             return True
         # A step with an oversized blob is refused, but only once all earlier messages have arrived.
-        return not self._oversized.isdisjoint(takewhile(self._arrived.__contains__, self._expected))
+        arrived_without_gap = takewhile(self._arrived.__contains__, self._expected)
+        return not self._oversized.isdisjoint(arrived_without_gap)
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         return self._arrived.get(expected)
@@ -132,7 +133,8 @@ class Inbox(StepSource):
 
     def read_update(self, stage: int) -> QuantizedGradient:
         """Return a stage's update, once the step is accepted. Raises CoordinatorUnavailableError."""
-        model, digest = self._stages[stage], self._arrived[ExpectedMessage(stage, "update")].message.blob
+        model = self._stages[stage]
+        digest = self._arrived[ExpectedMessage(stage, "update")].message.blob
         blob = self.fetch(digest, max_update_bytes(model, self._config))
         if blob is None:
             raise CoordinatorUnavailableError(f"the coordinator lacks the update {digest[:12]}")

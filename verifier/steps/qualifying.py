@@ -111,8 +111,12 @@ class QualifyingSteps:
     def keep_only(self, workers: Collection[LeaseId], tensors: Iterable[str] = ()) -> None:
         """Delete everything except the steps of these workers and the tensors with these digests."""
         index_files = [self._index_file(worker, class_id) for worker in workers for class_id in self._class_ids]
-        named = (evidence.tensors for evidence in map(_read_index, index_files) if evidence is not None)
-        kept = {*index_files, *map(self._tensors_file, (*named, *tensors))}
+        kept = set(index_files)
+        for index_file in index_files:
+            evidence = _read_index(index_file)
+            if evidence is not None:
+                kept.add(self._tensors_file(evidence.tensors))
+        kept.update(self._tensors_file(digest) for digest in tensors)
         for path in set(self._folder.glob("*")) - kept:
             path.unlink()
 
@@ -185,10 +189,10 @@ class Newcomers:
     def find_class(self, lease: Lease) -> str:
         """Return the id of a lease's class, which is the class of its first qualifying step in the feed.
 
-        After a lost feed, the stored step counts until the worker posts a step again. If that step is of the other
-        class and passes, the lease changes its class, because a verifier that has missed the old feed knows no other.
-        The lease's paid updates stay slashable in their own class. A verifier that has checked no step of the lease
-        follows the feed, because its peers may have put the worker on the roster.
+        After a lost feed, the stored step counts until the worker posts a step again. If the new step passes in the
+        other class, the lease changes its class, because a peer that missed the old feed knows only the new step.
+        Each paid update stays slashable in the class in which it was computed. If this verifier has checked no step of
+        the lease, it takes the class that the feed states, because its peers may have put the worker on the roster.
         """
         qualified = self._steps.list_classes(lease.id) or list(self._process.stages_by_class)
         stated = self._find_stated_class(lease)
@@ -228,8 +232,11 @@ class Newcomers:
         changed = []
         for worker, lease in snapshot.leases.items():
             qualified = self._steps.list_classes(worker)
-            is_unchecked = self.failure is None and self._has_matched.get(worker, True)
-            if qualified and is_unchecked and self._find_stated_class(lease) not in (None, *qualified):
+            was_refused = self._has_matched.get(worker) is False
+            if not qualified or was_refused or self.failure is not None:
+                continue
+            stated = self._find_stated_class(lease)
+            if stated is not None and stated not in qualified:
                 changed.append(worker)
         return changed
 

@@ -70,7 +70,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
-        awaits_submitter: Whether the round goes on without the next step, for want of the submitter's shard or answer.
+        awaits_submitter: Whether the next step lacks a shard or an answer, so that the round goes on without it.
         reports_nan: Whether its worker says that its local steps have diverged, which counts as no update.
     """
 
@@ -195,7 +195,7 @@ class ReplicaTracker(ABC):
             has_failed = step.awaited_stage_has_failed()
             if has_failed and not self._config.has_local_steps:
                 return self.check_reported_failure(step.awaited_stage)
-            self.reports_nan = has_failed  # Computing local steps takes a whole round, so that is done only if needed.
+            self.reports_nan = has_failed  # Testing the report takes a whole round, so `SwarmRound` defers it.
             return StepStatus.INCOMPLETE
 
         # Run the EMA check, and audit the step if there is a trigger.
@@ -361,9 +361,8 @@ class ReplicaTracker(ABC):
 
         weights = digest_weights(self._weights[0])
         try:
-            self._run_step(
-                RemoteResponder(session.job_id, self.spec, self.exchange, weights=weights, ask=look_up).begin
-            )
+            responder = RemoteResponder(session.job_id, self.spec, self.exchange, weights=weights, ask=look_up)
+            self._run_step(responder.begin)
         except _UnansweredError:
             pass
         except NonFiniteError:

@@ -42,7 +42,7 @@ def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[M
 
 
 def find_worker_shortage(spec: TrainSpec, machine: Machine) -> str | None:
-    """Return the memory that a machine lacks for one stage of a job, as a worker or as a judge. None if it fits."""
+    """Describe the memory that a worker or a judge lacks for one stage of a job. Return None if the stage fits."""
     plans = memory_plans(spec, machine, "worker")
     plan = choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes)
     if plan.device_bytes > machine.gpu_bytes:
@@ -81,7 +81,8 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
     spec = machine.choose_class(spec)
     slowest = workload_on(spec, machine)
     expected = expected_workload(slowest)
-    # The job states the time of its slowest audit. Forced passes save a verifier as much as they do here.
+    # `rounds.audit_seconds` is the worst case. Assume that a teacher-forced pass saves the verifier as much time as it
+    # would save this machine.
     saved = slowest.update_audit_seconds(spec.training) - expected.update_audit_seconds(spec.training)
     workload = replace(
         expected,
@@ -114,7 +115,8 @@ def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
 
 def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
     """Return whether a verifier is about as fast as the job plans, and checks a round before the workers give up."""
-    workload, rounds = workload_on(spec, machine), spec.rounds
+    workload = workload_on(spec, machine)
+    rounds = spec.rounds
     allowed = min(spec.max_wait_seconds, max(VERIFIER_TOLERANCE * rounds.audit_seconds, spec.update_seconds))
     is_as_planned = workload.update_audit_seconds(spec.training) <= allowed
     return is_as_planned and workload.round_checking_seconds(spec) <= max_stall_seconds(spec)
@@ -122,11 +124,16 @@ def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
 
 def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     """Return an obstacle if a verifier's evaluations, audits or uploads would hold up the job's records."""
-    return next(filter(None, (_find_delay_in_class(in_class, machine) for in_class in spec.by_class)), None)
+    for in_class in spec.by_class:
+        delay = _find_delay_in_class(in_class, machine)
+        if delay is not None:
+            return delay
+    return None
 
 
 def _find_delay_in_class(spec: JobSpec, machine: Machine) -> Obstacle | None:
-    workload, training = workload_on(spec, machine), spec.training
+    workload = workload_on(spec, machine)
+    training = spec.training
     record_seconds = workload.record_seconds(training.batch_size, training.bits)
     link = f"at {machine.uplink / 1e6:.4g} Mbit/s"
     tolerated_seconds = VERIFIER_TOLERANCE * spec.rounds.record_seconds + spec.update_seconds
@@ -165,7 +172,9 @@ def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
 
     Otherwise a job could burn an honest worker's deposit with its settings alone.
     """
-    workload, training, rounds = workload_on(spec, machine), spec.training, spec.rounds
+    workload = workload_on(spec, machine)
+    training = spec.training
+    rounds = spec.rounds
     step_seconds = workload.longest_step_seconds(training.batch_size, training.bits)
     catch_up_seconds = workload.longest_catch_up_seconds(
         spec, checkpoint_steps=rounds.checkpoint_steps, round_steps=rounds.steps

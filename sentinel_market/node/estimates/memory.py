@@ -23,18 +23,18 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
 
 # These constants count fp32 vectors with one element for each trained parameter.
-# A swarm's worker advances its one checkpoint in place. Its GPU's result is in both processes for a moment, and the
-# masks and a quantized update fit into one more vector.
+# A swarm's worker has one checkpoint (3), which it updates in place. For a moment, the gradient is both in the job's
+# child process and in the main process (2). The masks and a quantized update share the last vector (1).
 _SWARM_WORKER_VECTORS: Final = 6
 # A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a draw.
 _SWARM_VERIFIER_VECTORS: Final = 4
 # The merge has one stage's old and new checkpoint, and the mean. A third checkpoint may be uploaded meanwhile.
 _MERGE_VECTORS: Final = 10
 
-# With local steps, the vectors are maps of files. `lab.bench.memory` measures what remains.
+# With local steps, the vectors are memory-mapped. `lab.bench.memory` measures what remains in RAM.
 # That is a few chunks, the blobs that are too small for a file, and the scales of a few quantized updates.
 _CHUNK_BYTES: Final = 256 << 20
-_SCALES_PER_VECTOR: Final = 32
+_SCALES_DIVISOR: Final = 32  # Those scales take 1/32 of the bytes of one vector.
 # The initial values of one parameter at a time take this many bytes for each element.
 _INITIAL_BYTES: Final = 12
 # The own-rows cosine holds one layer in fp32 for each probed update, and three more while it computes.
@@ -63,16 +63,19 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
 
 
 def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
-    """Add what a program with local steps holds beside its stage. The stage's own plan covers a paused replay."""
+    """Add what a program with local steps holds beside its stage.
+
+    A verifier pauses a running replay to merge or evaluate. `plan` already includes the state of that replay.
+    """
     temporary = _INITIAL_BYTES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
     if is_verifier:
         temporary = max(temporary, _PROBING_BYTES * spec.model.layer_trained)
-    scales = vector_sizes(spec)[0] // _SCALES_PER_VECTOR
+    scales = vector_sizes(spec)[0] // _SCALES_DIVISOR
     return plan._replace(host_bytes=plan.host_bytes + _CHUNK_BYTES + scales + temporary)
 
 
 def _with_idle_stage(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
-    """Add the model of a mixed job's other class. It keeps only its weights, and none of them if it streams all."""
+    """Add the idle model of a mixed job's other class, which holds only the weights that are not streamed."""
     idle = base_bytes(spec, precision=spec.training.precision, group=plan.group)
     if plan.group == RESIDENT or spec.model.is_lora:
         idle += sum(vector_sizes(spec))

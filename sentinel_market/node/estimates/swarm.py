@@ -52,8 +52,11 @@ _ADD_SECONDS_PER_PARAMETER: Final = 2e-9
 _SPOOL_SECONDS_PER_BYTE: Final = 3e-9
 """The time to spool a blob, which is written, read, and digested several times."""
 _STATE_DISK_PASSES: Final = 5
-"""A merge of local steps also moves this many states: it reads the old one and 32 updates, and writes and reads the new
-one as temporary files. That assumes that the page cache holds none of them."""
+"""The further disk traffic of a merge with local steps, in multiples of a checkpoint's size.
+
+The merge reads the old state and 32 updates, and writes and reads the new state as temporary files. The figure assumes
+that the page cache holds none of these.
+"""
 
 
 class SwarmWorkload(JobWorkload):
@@ -93,7 +96,7 @@ class SwarmWorkload(JobWorkload):
         return self.update_seconds(batch_size, bits, self.local_steps) / self.local_steps
 
     def audit_seconds(self, batch_size: int) -> float:
-        # A swarm's workers differ, so a slow one must not take its own speed for the verifier's.
+        # A swarm's workers differ, so a slow worker must not assume that the verifier is equally slow.
         return self.min_audit_seconds or super().audit_seconds(batch_size)
 
     def longest_step_seconds(self, batch_size: int, bits: GradientBits) -> float:
@@ -157,10 +160,12 @@ class SwarmWorkload(JobWorkload):
         return relative_pace * spec.training.steps / spec.parallelism.replicas
 
     def stepping_seconds(self, spec: JobSpec) -> float:
-        batch_size, bits = spec.training.batch_size, spec.training.bits
+        batch_size = spec.training.batch_size
+        bits = spec.training.bits
         delivering: float = spec.rounds.seconds
         if spec.usual_update_steps == self.local_steps:  # The round ends once the slowest has done all its steps.
-            delivering = min(delivering, self.update_seconds(batch_size, bits, self.local_steps / min(self.paces)))
+            slowest_seconds = self.update_seconds(batch_size, bits, self.local_steps / min(self.paces))
+            delivering = min(delivering, slowest_seconds)
         recording = max(self.record_seconds(batch_size, bits), spec.rounds.record_seconds)
         return self.count_rounds(spec) * (delivering + spec.rounds.reply_seconds + recording)
 
@@ -171,7 +176,8 @@ class SwarmWorkload(JobWorkload):
 
     def probing_seconds(self, spec: JobSpec) -> float:
         """Return the verifier's mean time in a round for the own-rows cosine, if the draws leave time for it."""
-        replicas, batch_size = spec.parallelism.replicas, spec.training.batch_size
+        replicas = spec.parallelism.replicas
+        batch_size = spec.training.batch_size
         if not spec.audits_only_after_records or replicas < MIN_COMPARED_UPDATES:
             return 0.0
         steps = max(MIN_PROBED_ROWS / batch_size, PROBED_SHARE * spec.usual_update_steps)

@@ -116,7 +116,7 @@ class JobWorkload(Workload):
         return self.update_bits(bits) / self.worker.uplink
 
     def boundary_bits(self, batch_size: int) -> int:
-        """Return the size of the activations that cross one boundary in a step. Their gradients take no more."""
+        """Return the size of the activations that cross one boundary in a step. Their gradients are no larger."""
         shape = min(batch_size, self.microbatch_size), self.mean_length, self.model.dim
         return 8 * boundary_bytes(self, shape, "forward") * batch_size // shape[0]
 
@@ -204,9 +204,8 @@ class JobWorkload(Workload):
     def training_seconds(self, spec: JobSpec) -> float:
         """Return about how long the job takes once all machines are there, and have the base model."""
         training = spec.training
-        step_bits = spec.parallelism.stages * self.update_bits(training.bits) + self._all_boundary_bits(
-            training.batch_size
-        )
+        update_bits = spec.parallelism.stages * self.update_bits(training.bits)
+        step_bits = update_bits + self._all_boundary_bits(training.batch_size)
         receiving = training.steps * step_bits / downlink(self.verifier)
         return max(self.working_seconds(spec), receiving) + self._ending_seconds(spec)
 

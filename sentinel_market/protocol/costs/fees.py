@@ -67,7 +67,9 @@ def min_verifier_price(
         busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
     """
     num_staffed = spec.round_kind.priced_replicas()
-    gas = record_cost(spec, num_verifiers, count_paid_records(spec, num_staffed) * gas_price, num_staffed=num_staffed)
+    num_records = count_paid_records(spec, num_staffed)
+    # Scaling the gas price gives the cost of all records, rounded up only once.
+    gas = record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=num_staffed)
     gas_share = divide_up(gas, spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
 
@@ -85,7 +87,8 @@ def runs_at_loss(spec: JobSpec, job: Job, gas_price: int) -> bool:
 
     Each record counts as if it paid one replica. That bound needs no history, so a restarted verifier agrees with it.
     """
-    terms, num_verifiers = job.terms, len(job.terms.verifiers)
+    terms = job.terms
+    num_verifiers = len(job.terms.verifiers)
     paid = num_verifiers * (terms.start_fee + terms.verifier_price * job.recorded_steps)
     return (job.rounds - _SPARE_RECORDS) * record_cost(spec, num_verifiers, gas_price, num_staffed=1) > paid
 

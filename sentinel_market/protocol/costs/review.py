@@ -22,9 +22,9 @@ from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.pool import MAX_BACKERS, Pool
 
 HIGH_RATIO: Final = 4
-"""A price is high above this many times the usual one. Default swarms pay up to three times, for their waits."""
+"""A price is high if it exceeds the usual price by this factor. Default swarms reach 3, as they pay for waits."""
 _NEGLIGIBLE_PARTS: Final = 50
-"""An excess of less than one in this many parts of the target is not called high."""
+"""A price is never called high if the total overpayment is at most the pool's target divided by this number."""
 _MIN_STEP_SECONDS: Final = 0.25
 _START_STEPS: Final = 10
 """A verifier's first evaluation and its qualifying steps count as this many steps."""
@@ -62,11 +62,13 @@ def compare_prices(
     if not usual_prices:
         return []
     worker_price, verifier_price, start_fee = map(median_low, zip(*usual_prices, strict=True))
-    terms, num_verifiers = pool.terms, len(pool.terms.verifiers)
+    terms = pool.terms
+    num_verifiers = len(pool.terms.verifiers)
     storage_fee = fees.storage_fee(spec, num_verifiers, terms.deadline, storage_price)
 
     def compare(name: str, offered: int, usual: int, count: int, *, is_refundable: bool) -> PriceComparison:
-        is_high = offered > HIGH_RATIO * usual and (offered - usual) * count * _NEGLIGIBLE_PARTS > pool.target
+        overpayment = (offered - usual) * count
+        is_high = offered > HIGH_RATIO * usual and overpayment * _NEGLIGIBLE_PARTS > pool.target
         return PriceComparison(
             name=name, offered=offered * count, usual=usual * count, is_high=is_high, is_refundable=is_refundable
         )
@@ -81,7 +83,8 @@ def compare_prices(
 
 def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price: int) -> tuple[int, int, int]:
     """Return a worker's price of a step, a verifier's, and the start fee, at the speed and price of a listing."""
-    seconds, hourly_price = _compute_seconds(spec, listing.machine), listing.hourly_price
+    seconds = _compute_seconds(spec, listing.machine)
+    hourly_price = listing.hourly_price
     num_verifiers = len(terms.verifiers)
     # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
     busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
@@ -112,7 +115,7 @@ def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
 
 
 def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int, storage_price: int) -> int:
-    """Return the smallest pledge of which the coordinator's share pays for one download of the model and the data.
+    """Return the smallest pledge that earns the coordinator the cost of one download of the model and the data.
 
     The shards of a large corpus are left out. Few backers read them all, and their price would shut out the others.
     """

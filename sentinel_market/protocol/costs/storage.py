@@ -21,7 +21,7 @@ from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unr
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
-"""A smaller blob counts as this much, which bounds the number of files."""
+"""Each blob uses at least this much of a quota, so the quota also bounds the number of files."""
 MESSAGE_BYTES: Final = 2304
 """The size limit of most kinds of message, including those of workers."""
 PROOF_BYTES: Final = 3328
@@ -33,7 +33,7 @@ KEEP_DATA_SECONDS: Final = 7 * 86_400
 KEEP_RESULT_SECONDS: Final = 30 * 86_400
 """A job's feed, its file, and its last, best and saved checkpoints stay this long after its end."""
 PLANNED_DROPS: Final = 4
-"""The plan covers this many drops or restarts of each stage that discard all unrecorded work."""
+"""The plan allows each stage to lose all its unrecorded work this many times, through a drop or a restart."""
 _MESSAGES_PER_ROUND: Final = 16
 """A verifier's all-clears, votes, cut, link, findings, reports and validation losses in one round."""
 _SWARM_WINDOW: Final = 2
@@ -131,9 +131,8 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
     # A verifier asks about the validation rows, and may repeat the questions of any step, also of a late one.
     training = spec.training
-    num_batches = 2 * training.steps + count_evaluations(training) * math.ceil(
-        training.eval_sequences / training.batch_size
-    )
+    batches_per_evaluation = math.ceil(training.eval_sequences / training.batch_size)
+    num_batches = 2 * training.steps + count_evaluations(training) * batches_per_evaluation
     exchanges = _plan_exchange(spec) * num_batches
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec) + spec.tokenizer_bytes) + exchanges,
@@ -158,8 +157,9 @@ def _plan_exchange(spec: JobSpec) -> Usage:
     sampling = spec.training.sampling
     if sampling is None:
         return Usage(0)
-    # Each token is sent once. The last reply to an episode may not fit, and so comes on top.
-    turns = Usage(MIN_BLOB_BYTES + MESSAGE_BYTES, messages=2) * (1 + min(sampling.max_turns, sampling.max_tokens))
+    max_questions = 1 + min(sampling.max_turns, sampling.max_tokens)
+    turns = Usage(MIN_BLOB_BYTES + MESSAGE_BYTES, messages=2) * max_questions
+    # Each token is sent once, which adds up to one full blob. The second is for last replies that exceed `max_tokens`.
     return turns + Usage(2 * max_exchange_blob_bytes(spec))
 
 
@@ -170,7 +170,8 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     sent = 2 * num_updates + lost  # A swarm's worker may be late in every second round.
     if spec.round_kind.merges_updates:
         # Each record releases the updates of its round, and the verifiers restore lost checkpoints.
-        kept_bytes = (sent if spec.rounds.keep_history else 2 * window) * _update_bytes(spec)
+        kept_updates = sent if spec.rounds.keep_history else 2 * window
+        kept_bytes = kept_updates * _update_bytes(spec)
     else:
         kept_bytes = (_count_kept_steps(spec) + lost) * _update_bytes(spec) + 2 * checkpoint_bytes(spec)
     # Each sequence may need its own message to each neighbour.
@@ -212,7 +213,8 @@ def min_update_steps(spec: JobSpec) -> int:
 
 def round_bytes(spec: JobSpec) -> int:
     """Return the bytes that a worker must keep until the record of one round."""
-    return max_round_steps(spec) // spec.training.local_steps * (_update_bytes(spec) + _sent_tensor_bytes(spec))
+    num_updates = max_round_steps(spec) // spec.training.local_steps
+    return num_updates * (_update_bytes(spec) + _sent_tensor_bytes(spec))
 
 
 def worker_disk_bytes(spec: JobSpec) -> int:
@@ -228,8 +230,9 @@ def judge_disk_bytes(spec: JobSpec) -> int:
 
 def temporary_disk_bytes(spec: JobSpec) -> int:
     """Return the size of the unnamed files of local steps, which are in the cache folder. See `utils.mapped`."""
-    # A late worker has three states: its last complete one, and those before and after an outer step. The weights after
-    # local steps with their pseudo-gradient take one state's room. So does a verifier's merge, and its evidence.
+    # A late worker has three checkpoints: its last complete one, and those before and after an outer step.
+    # Each of these also fits into the space of one checkpoint: the weights after local steps together with their
+    # pseudo-gradient, a verifier's merge, and a verifier's evidence.
     return 3 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) if spec.training.has_local_steps else 0
 
 
@@ -237,8 +240,9 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that a swarm's verifier needs for its blobs, its checkpoints and its qualifying steps."""
     if not spec.round_kind.merges_updates:
         return 0
-    # It keeps the blobs of this round, and those of the previous round for its flags. For each round of the lag, it
-    # keeps the checkpoint and the drawn replicas' blobs. The rate is for updates of the most steps, so it has a margin.
+    # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates. For each
+    # round of the lag, it keeps the checkpoint and the drawn replicas' blobs. `audit_rate` assumes that every update
+    # has all its local steps, so `num_drawn` errs on the high side.
     shape, lag = spec.parallelism, spec.verification.lag
     num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
     stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
@@ -346,7 +350,8 @@ def find_storage_excess(
 
 def _tensor_bytes(spec: JobSpec, *, stages: int, bits: int) -> int:
     """Return an upper bound on the files with `bits` for each trained parameter of the largest of `stages` stages."""
-    model, num_files = spec.model, spec.parallelism.stages + 1
+    model = spec.model
+    num_files = spec.parallelism.stages + 1
     # The estimate of the parameters leaves out norms, biases and the padding of each tensor.
     margin = (model.num_layers + spec.parallelism.stages) * (8192 + model.dim)
     return (model.trained_in_stage(stages) + margin) * bits // 8 + num_files * MIN_BLOB_BYTES
@@ -356,10 +361,9 @@ def _update_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the blob of one update: its gradient, and its losses or its completions."""
     training = spec.training
     gradient = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=training.bits + 1)  # One bit is for scales.
-    # Each local step adds one loss in fp32.
-    return (
-        gradient + training.batch_size * (training.published_bytes(spec.model.seq_len) + 256) + 4 * training.local_steps
-    )
+    sequence_bytes = training.published_bytes(spec.model.seq_len) + 256
+    step_loss_bytes = 4 * training.local_steps  # Each local step adds one loss in fp32.
+    return gradient + training.batch_size * sequence_bytes + step_loss_bytes
 
 
 def _merged_bytes(spec: JobSpec) -> int:
