@@ -111,8 +111,8 @@ def explain_refusal(message: str) -> Iterator[None]:
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     from sentinel_market.network.connect import connect_coordinator
 
-    home, _ = context.get_identity(name)
-    return connect_coordinator(context.reader, home.keystore.open_cold(name, home.get_password(name)))
+    key_context, _ = context.get_identity(name)
+    return connect_coordinator(context.reader, key_context.keystore.open_cold(name, key_context.get_password(name)))
 
 
 def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:
@@ -135,7 +135,8 @@ def format_cases(cases: Sequence[tuple[Job, Case]], *, when_empty: str) -> tuple
     for job, entry in cases:
         heading = f"Case {entry.id} in job {job.number}, {entry.report.accused}: {entry.outcome}"
         sentences = describe_case(entry, f"key {entry.report.key}")
-        # The page and a running submitter may lack a ruling, so only this reader of the whole feed says that.
+        # A missing ruling makes an honest signer look unproven. The web page and a running submitter may miss a ruling,
+        # so only these commands, which read the whole feed, name unproven signers.
         sentences += [describe_event("unproven", account) for account in entry.unproven_signers]
         paragraphs.append("\n  ".join([heading, *map(escape_controls, sentences)]))
     return ([_case_to_json(job, entry) for job, entry in cases], "\n\n".join(paragraphs) or when_empty)

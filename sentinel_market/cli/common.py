@@ -120,7 +120,10 @@ class CommandContext:
             raise ConfigError(f"{error}; give a number of {self.network.symbol}") from None
 
     def find_identity(self, account: str | None) -> tuple[CommandContext, Identity] | None:
-        """Look for an account's identity in this home, then in the network's folder. Also return its home's context."""
+        """Look for an account's identity in this home, then in the network's folder.
+
+        Return the context whose keystore has the identity, and the identity.
+        """
         for identity in self.keystore.identities():
             if identity.account == account:
                 return self, identity
@@ -133,8 +136,8 @@ class CommandContext:
         """Like `find_identity`, but by name, and without reading any other key. Raises KeystoreError."""
         is_here = self.keystore.path(name, "cold").exists()
         is_in_folder = self._network_folder.keystore.path(name, "cold").exists()
-        home = self._make_operator_context() if is_in_folder and not is_here else self
-        return home, home.keystore.get(name)
+        key_context = self._make_operator_context() if is_in_folder and not is_here else self
+        return key_context, key_context.keystore.get(name)
 
     @cached_property
     def _network_folder(self) -> NetworkFolder:
@@ -214,7 +217,8 @@ def command(
             result = function(context, *args, **kwargs)
             has_used_plan = "plan" in vars(context)  # Reading `context.plan` would import the slow chain package.
             if has_used_plan:
-                # The user has seen the result. From now on, the same command sends new transactions.
+                # Until this point, a repeated command resumes the same transactions, so that a crash cannot make it pay
+                # twice. Now the user has seen the result, so a repeated command should send new ones.
                 context.plan.acknowledge()
             return result
 

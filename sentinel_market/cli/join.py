@@ -100,14 +100,14 @@ def _join(
     identity = ensure_identity(context, name)
     if service:
         read_service_password(context.settings)  # If there is no password file, fail before any money moves.
-    admission = describe_admission(context.reader, identity.account) if role == "verifier" else None
+    admission_instructions = describe_admission(context.reader, identity.account) if role == "verifier" else None
     consent = Consent(name=identity.name, network=context.reader.label, options=options)
     wanted_stake = None if stake is None else context.parse_amount(stake)
     if not _add_stake(context, consent, wanted_stake=wanted_stake, yes=yes):
         return
 
     policy = None
-    if admission is None:  # A verifier that is not admitted yet is measured later, once it is admitted.
+    if admission_instructions is None:  # A verifier that is not admitted yet is measured later, once it is admitted.
         # A running participant catches Ctrl-C, so it must be closed before the confirmation prompt.
         with running_participant(context, identity.name, options.devices) as participant:
             policy = measure_job_policy(participant, options)
@@ -122,8 +122,8 @@ def _join(
     if service:
         unit = install_unit(context.settings, consent, os.environ, stop_seconds=context.reader.deployment.stop_seconds)
         click.echo(f"{describe_unit(unit)}\nPause it, and let it work again:\n  sentinel pause\n  sentinel unpause")
-        if admission is not None:
-            click.echo(admission)
+        if admission_instructions is not None:
+            click.echo(admission_instructions)
         return
     context.print_note("Ctrl-C stops it. To run it in the background, add --service to the same command.")
     with running_participant(context, identity.name, options.devices) as participant:

@@ -136,7 +136,7 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
     typed = {name: value for name, value in flags.items() if value is not None}
     given = validate_values(options_class, typed)
     from_file = read_config(config, options_class) if config else {}
-    if given.keys() & LENGTH_OPTIONS:  # A flag replaces the file's length, whatever its unit.
+    if given.keys() & LENGTH_OPTIONS:  # For example, --steps also overrides `epochs` in the file.
         for name in LENGTH_OPTIONS:
             from_file.pop(name, None)
     return from_file | given

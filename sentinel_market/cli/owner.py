@@ -95,11 +95,11 @@ def reports(context: CommandContext, key: str | None) -> None:
         local_key = context.find_identity(account) or context.find_identity(chain.vault.get_account(account).hot_key)
         if local_key is None:
             raise ConfigError(f"this home has no key of the owner {account}; name an admitted verifier with --key")
-        home, identity = local_key
+        key_context, identity = local_key
     else:
-        home, identity = context.get_identity(key)
+        key_context, identity = context.get_identity(key)
         account = identity.account
-    signing_key = home.keystore.open_cold(identity.name, home.get_password(identity.name))
+    signing_key = key_context.keystore.open_cold(identity.name, key_context.get_password(identity.name))
     refusal = f"{identity.name} is neither the network's owner nor an admitted verifier; name one of them with --key"
     with explain_refusal(refusal), connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
@@ -146,5 +146,5 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
             f"only {sender} can do that, and this home has no key of it; add --dry-run to get the transaction for a "
             "multisig or another wallet"
         )
-    home, identity = local_key
-    transact(home.cold_client(identity.name).registry)
+    key_context, identity = local_key
+    transact(key_context.cold_client(identity.name).registry)

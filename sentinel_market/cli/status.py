@@ -42,8 +42,8 @@ def status(context: CommandContext, name: str | None) -> None:
         address = parse_address(name)
         statuses = read_status(context.reader, context.settings, [address])
     else:
-        home, identity = context.get_identity(name)
-        statuses = read_status(context.reader, home.settings, [identity])
+        key_context, identity = context.get_identity(name)
+        statuses = read_status(context.reader, key_context.settings, [identity])
     text = "\n\n".join(format_fields(describe_status(status, context.network)) for status in statuses)
     no_keys = f"There are no keys in {context.keystore.directory}. `sentinel join` and `sentinel tune` make them."
     context.print_result([status_to_json(status) for status in statuses], text or no_keys)

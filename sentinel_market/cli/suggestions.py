@@ -1,4 +1,4 @@
-"""Answers an unknown option or command with our name for it. click's own guesses are often unrelated."""
+"""Suggests the right name for an unknown option or command. click's own guesses are often unrelated."""
 
 from __future__ import annotations
 

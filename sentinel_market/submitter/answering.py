@@ -83,7 +83,7 @@ class Answerer:
         self._snapshot: JobSnapshot | None = None
         self._warnings = WarningLog(log)
         self._read_payload = lru_cache(_CACHED_BLOBS)(self._download_payload)
-        self._responders: dict[str | None, EnvironmentResponder] = {}  # The key is the digest of their last answer.
+        self._responders: dict[str | None, EnvironmentResponder] = {}  # By the digest of each one's last answer.
         self._errors: dict[str, RewardError] = {}  # The key is the `digest` of a question on which the code failed.
         self._refused: set[str] = set()  # The digests of the signed questions that this process has refused.
         self._unsent: tuple[AnswerMessage, bytes] | None = None
@@ -92,7 +92,7 @@ class Answerer:
         """Answer questions in this thread for about this long, and at least once. Outages are logged.
 
         Raises:
-            RewardError: The user's code has failed on a question whose tokens the verifiers have sampled too.
+            RewardError: The user's code has failed on a question, and the verifiers have confirmed its tokens.
         """
         deadline = time.monotonic() + seconds
         while True:
@@ -128,6 +128,8 @@ class Answerer:
                 self._unsent = self._respond(questions)
                 self._send_response()
                 has_posted = True
+            # False tokens from a worker could make the user's code fail. So an error is raised only after a threshold
+            # of verifiers has asked the same question.
             askers[digest].add(signed.signer)
             is_confirmed = snapshot.count_verifiers(askers[digest]) >= snapshot.job.terms.threshold
             if is_confirmed and error:
@@ -135,7 +137,10 @@ class Answerer:
         return has_posted
 
     def _list_allowed(self, snapshot: JobSnapshot) -> Iterator[tuple[str, ExchangeId]]:
-        """Yield the keys that may ask now, with their exchanges: a worker's due batch, and any of a verifier."""
+        """Yield the (key, exchange) pairs that may ask now.
+
+        A worker may ask only about its next batch, and a verifier about any batch.
+        """
         max_steps = max_unrecorded_steps(self._spec) if self._spec.round_kind.runs_ahead else 1
         for plan in snapshot.plan.replicas:
             lease = snapshot.leases[plan.members[0]]
@@ -150,7 +155,10 @@ class Answerer:
                 yield signed.signer, signed.message.exchange
 
     def _respond(self, questions: Sequence[PostedQuestion]) -> tuple[AnswerMessage, bytes]:
-        """Return the answer to an exchange's open question, or its refusal, and the blob to upload if it is new."""
+        """Return the response to an exchange's open question, and the blob to upload.
+
+        The blob is empty for a refusal, and for a copy of an earlier answer.
+        """
         question = questions[-1].signed.message
         refusal = AnswerMessage(job=self._job_id, exchange=question.exchange, question=question.digest, blob=None)
         for signed in self._feed.messages(AnswerMessage):
@@ -243,7 +251,7 @@ class Answerer:
         return Payload.from_bytes(blob or b"")
 
     def _close_responders(self, *, num_kept: int) -> None:
-        """Close the environments that have waited longest."""
+        """Close the least recently used responders, with their environments, until `num_kept` are left."""
         while len(self._responders) > num_kept:
             self._responders.pop(next(iter(self._responders))).close()
 
@@ -261,7 +269,10 @@ class _OpenQuestionError(Exception):
 
 
 class _Transcript(Responder):
-    """Plays the posted turns and answers through `play_episodes`, so that no asker decides when an episode ends."""
+    """Replays an exchange through `play_episodes`.
+
+    That loop decides when an episode ends, so the worker or verifier that asks cannot.
+    """
 
     def __init__(
         self, spec: JobSpec, questions: Sequence[PostedQuestion], read: Callable[[str], Payload], num_episodes: int
@@ -276,7 +287,7 @@ class _Transcript(Responder):
         self._turns: list[list[int]] = []  # The turns since the last call.
 
     def list_calls(self) -> list[_Call]:
-        """Return the call of each question. Raises MalformedError unless the turn loop asks these questions."""
+        """Return the call of each question. Raises MalformedError if `play_episodes` would ask other questions."""
         try:
             self.score(play_episodes(self._take_turns, self, self._sampling))
         except _OpenQuestionError:

@@ -49,7 +49,7 @@ class AnsweringFolder(JobStore):
         return address
 
     def _save_code(self, options: TrainOptions) -> None:
-        """Note the absolute path of each `FILE.py:NAME`. Functions that were given in Python are left out."""
+        """Save the absolute path of each `FILE.py:NAME`. Functions that were given in Python are left out."""
         rewards = [reward for reward in map(as_reward, options.rewards) if reward.file and not reward.is_get_reward]
         factory = options.environment_factory
         code = {
@@ -123,7 +123,7 @@ class AnsweringFolder(JobStore):
             saved = {}  # `reload_code` then asks for the code.
         given = {name: value for name, value in code.items() if value}
         graders, environment = reload_code(sampling, **(saved | given))
-        # The job file has the weights, so each score must keep its column.
+        # Scores are matched with the job file's reward weights by position, so the order must not change.
         if [grader.reward.name for grader in graders] != [reward.name for reward in sampling.rewards]:
             raise ConfigError(
                 f"the job's rewards are {', '.join(map(str, sampling.rewards))}; keep their names and order"

@@ -115,10 +115,10 @@ def review_pool(chain: ChainClient, number: int) -> PoolReview:
 
 
 def close_if_stalled(sender: ChainClient, pool: Pool) -> str:
-    """Close a pool's open job if it has stalled, and otherwise note its steps. Return what happens next.
+    """Close a pool's open job if it has stalled, and otherwise store its step count. Return what happens next.
 
     Raises:
-        TransactionRejectedError: The last note is under three days old.
+        TransactionRejectedError: The stored step count is under three days old.
     """
     if pool.job and not pool.job.is_closed:
         sender.pools.check_stall(pool.number)

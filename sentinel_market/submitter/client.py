@@ -2,6 +2,10 @@
 
 The user is a job's submitter. The client talks to the chain, which holds the budget in escrow, and to the coordinator,
 which stores the job file, the data and the checkpoints. Amounts are in base units.
+
+`Client` covers everything up to the payment and the upload. `JobHandle` and `PoolHandle` take over from there, and all
+three share one `Connection`. A repeated command must not pay twice, so `post` first looks for a job of the *same
+request*: one whose job file this machine has saved under the same `Quote.fingerprint`.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.settings import PasswordSource, Settings, load_settings
 
 _JOBS_FOR_LOAD: Final = 50
-"""The load of a verifier is counted in this many of the newest jobs."""
+"""A verifier's load is its number of open jobs among this many of the network's newest jobs."""
 
 
 class Client:
@@ -85,6 +89,7 @@ class Client:
         moved_folder = AnsweringFolder(expand_path(answer_from)) if answer_from else None
         self._connection = Connection(key, settings or load_settings(), moved_folder)
         self._store = self._connection.store
+        # Handles are reused, because each holds its job's history, and any code and checkpoint that `post` gave it.
         self._jobs: dict[int, JobHandle] = {}
 
     def __enter__(self) -> Self:
@@ -156,7 +161,7 @@ class Client:
         options = options or Options()
         market = self._read_market()
         adapter = None
-        if options.adapter and options.adapter.isdecimal():
+        if options.adapter and options.adapter.isdecimal():  # The adapter is named by the number of its job.
             history = self.job(int(options.adapter)).history()
             adapter = transfers.fetch_adapter(history)
             source = self._store.read_source(history.spec.train_spec)
@@ -178,7 +183,7 @@ class Client:
             earlier: The checkpoint, from `read_checkpoint` or `JobHandle.fetch_checkpoint`.
             dry_run: See `quote`.
             **changes: The options that should differ from the earlier job. By default its remaining steps are done.
-                `data` or `seq_len` begins a second stage, which reads first what no earlier stage has read.
+                `data` or `seq_len` begins a new stage of training, which starts with the data that is still unread.
 
         Returns:
             The quote of the new job.
@@ -207,7 +212,7 @@ class Client:
         folder = expand_path(folder)
         earlier = read_earlier_run(folder, self._store, best=best)
         receipt = read_receipt(folder)
-        if receipt is None:
+        if receipt is None:  # A local run has written the folder.
             return EarlierJob(**vars(earlier))
         if receipt.spec.train_spec != earlier.spec:
             raise ConfigError(
@@ -240,7 +245,7 @@ class Client:
             quote: The job to start.
 
         Returns:
-            The number of the paid job that `post` would take up again, or None if it would pay for a new job.
+            The number of the paid job that `post` would resume, or None if it would pay for a new job.
 
         Raises:
             ConfigError: The identity has paid for the same job already, or cannot pay.
@@ -248,8 +253,8 @@ class Client:
         if quote.pool:  # Its backers pay, and `open_pool` checks the rest.
             return None
         account = self.identity.account
-        if self._store.find_specs(quote.fingerprint):
-            unfinished = self._find_unfinished(quote, with_base_digest(quote.spec, quote.source))
+        if self._store.find_specs(quote.fingerprint):  # This machine has tried to post the same request before.
+            unfinished = self._find_resumable_job(quote, with_base_digest(quote.spec, quote.source))
             if unfinished:
                 job, _ = unfinished
                 return job.number
@@ -286,7 +291,7 @@ class Client:
             ConfigError: The quote has no pool, the pool of the same request has paid for its job already, or the
                 checkpoint of the earlier job would expire before the pool does.
         """
-        _require_whole_quote(quote)
+        _require_exact_quote(quote)
         if quote.pool is None:
             raise ConfigError('this quote has no pool; quote again with the options crowdfund="14d" and title')
         pool = self.find_pool(quote)
@@ -303,6 +308,7 @@ class Client:
         self._store.save_job(
             quote.spec, quote.source, quote.data, fingerprint=quote.fingerprint, tokenizer=quote.pool.tokenizer
         )
+        # A pool's deadline counts from the later posting of its job, so `now=0` leaves it a duration.
         number = self._connection.sender.pools.open(
             terms_to_post(quote.terms, job_file=quote.spec.digest(), now=0),
             quote.spec,
@@ -315,16 +321,17 @@ class Client:
     def post(self, quote: Quote, *, wait: bool = True) -> JobHandle:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
-        It is safe to repeat after a crash. If the job is paid and only its upload is missing, that is finished. If the
-        quote continues a job of this identity that is still open, that job is closed first. An open GRPO job of
-        the same request is returned, so that `follow` answers it with the code of this quote.
+        It is safe to repeat after a crash. If the same request is paid already, this only finishes its upload. A paid
+        GRPO job that is still open is returned too, and `follow` then answers it with the code of this quote.
+
+        If the quote continues an open job of this identity, the earlier job is closed first.
 
         With the option `crowdfund`, this calls `open_pool`, waits until the pool is full, and lets the pool pay.
 
         Args:
             quote: The job to post.
             wait: With False, return after the upload. `follow` then reports the acceptance, or raises the refusal.
-                It also uploads the shards of a large corpus, for which the job waits up to a day.
+                `follow` also uploads the shards of a large corpus, for which the job waits up to a day.
 
         Returns:
             The handle of the job, which has `follow` and `result`.
@@ -334,23 +341,28 @@ class Client:
             JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or close the job.
         """
-        _require_whole_quote(quote)
+        _require_exact_quote(quote)
         spec = with_base_digest(quote.spec, quote.source)
         if self._connection.sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
-        paid = self._post_from_pool(quote) if quote.pool else self._find_unfinished(quote, spec)
+
+        # Pay, unless a pool pays or an earlier call has paid.
+        paid = self._post_from_pool(quote) if quote.pool else self._find_resumable_job(quote, spec)
         if paid:
-            job, spec = paid
+            job, spec = paid  # The job file that was paid for may differ from this quote's.
         else:
             self._close_earlier_job(quote)
-            if spec.training.sampling:
+            if spec.training.sampling:  # Only GRPO samples.
                 spec = replace(spec, answering_key=AnsweringFolder.create(self._store, quote))
+            # Save before paying, so that `_find_resumable_job` recognizes the job after a crash.
             self._store.save_job(
                 spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
             )
-            job = self._post(quote, spec)
-        # A quote has blobs only if the coordinator lacks its checkpoint. They are useless if the job was paid with an
-        # older checkpoint, before the earlier job went on. Without blobs, the coordinator copies the job's checkpoint.
+            job = self._pay_for_job(quote, spec)
+
+        # The starting checkpoint is either uploaded (`start_blobs`), or copied by the coordinator from the earlier job
+        # (`start_from`). A quote has blobs only if the coordinator lacks them. If the earlier job has advanced since an
+        # earlier call paid, the quote's blobs are newer than the paid job's checkpoint, and cannot be used.
         start_blobs = quote.start_blobs if spec.start == quote.spec.start else ()
         start_from = quote.earlier_job.id if quote.earlier_job and not start_blobs else ""
         handle = JobHandle(self._connection, job.number, code=quote.request.options.code, start_blobs=start_blobs)
@@ -385,13 +397,14 @@ class Client:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""
         return quote.earlier_job is not None or has_open_job(self.chain, self.identity.account)
 
-    def _find_unfinished(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
-        """Return the paid job of the same request with its job file, if it still needs its upload or answers.
+    def _find_resumable_job(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
+        """Return the paid job of the same request and its job file, or None if the request is not paid yet.
 
-        The job file may differ from `spec`, because the defaults depend on who is online.
+        An open job can be resumed if its upload is incomplete, or if it is a GRPO job, which always needs answers.
+        Its job file may differ from `spec`, because the defaults depend on who is online.
 
         Raises:
-            ConfigError: The request is paid for, and that job needs neither, or allows other workers.
+            ConfigError: The request is paid for, but its job cannot be resumed, or allows other workers.
         """
         specs = {spec.digest(): spec}
         for saved in self._store.find_specs(quote.fingerprint):
@@ -404,9 +417,10 @@ class Client:
         if job is None:
             return None
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
-            is_needed = spec.training.sampling or coordinator.get_job_file(job) is None
-        has_start = earlier_id or specs[job.terms.job_file].start == spec.start
-        if job.is_closed or not is_needed or not has_start:
+            needs_submitter = spec.training.sampling or coordinator.get_job_file(job) is None
+        # The paid job's starting checkpoint must come from the earlier job at the coordinator, or from this quote.
+        can_provide_start = earlier_id or specs[job.terms.job_file].start == spec.start
+        if job.is_closed or not needs_submitter or not can_provide_start:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"
@@ -449,7 +463,7 @@ class Client:
             problem = f"the budget is {show_amount(quote.budget)}, and {name} has {show_amount(balance)}; {way_out}"
             raise ConfigError(". ".join([problem, *self.describe_pending_refunds()]).rstrip("."))
 
-    def _post(self, quote: Quote, spec: JobSpec) -> Job:
+    def _pay_for_job(self, quote: Quote, spec: JobSpec) -> Job:
         """Pay the budget and create the job on the chain. A random salt tells jobs with equal terms apart."""
         self._require_balance(quote)
         terms = terms_to_post(quote.terms, job_file=spec.digest(), now=self.chain.head_time())
@@ -473,6 +487,6 @@ class Client:
             ) from None
 
 
-def _require_whole_quote(quote: Quote) -> None:
+def _require_exact_quote(quote: Quote) -> None:
     if quote.report and quote.report.is_estimate:
         raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")

@@ -17,14 +17,12 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.store import JobStore
-from sentinel_market.utils.errors import (
-    ConfigError,
-)
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings
 
 
 class Connection:
-    """One identity's access to a network. Each part opens on first use, so a quote needs no password.
+    """One identity's access to a network. Connections and the key are opened lazily, so a quote needs no password.
 
     Attributes:
         moved_folder: A GRPO job's answering folder from another machine, whose key replaces the identity.
@@ -38,7 +36,7 @@ class Connection:
         self.store = moved_folder or JobStore(settings.data_dir)
         self.awaiting_refund: set[str] = set()
         self._key_name = key_name
-        self._posters: dict[str, str] = {}
+        self._posters: dict[str, str] = {}  # A cache of the account that has posted each job, by the job's id.
         self._cleanup = ExitStack()
 
     def close(self) -> None:

@@ -104,7 +104,7 @@ class JobHistory:
         self.coordinator = coordinator
         self.job = chain.market.get_job(job_id)
         self._spec = spec
-        self._job_before_feed = self.job
+        self._job_before_feed = self.job  # The job's state before the feed was last read to its end.
         self._reset()
 
     def _reset(self) -> None:
@@ -129,7 +129,7 @@ class JobHistory:
         self._open_plan: RoundPlan | None = None
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
         self._episode_metrics: dict[tuple[str, int], StepMetrics] = {}  # by (run, cursor), until the update arrives
-        # A cache with the metrics of each round. A late update clears it from the first round of the update's run on.
+        # A cache with the metrics of each round. A late update invalidates all rounds since the start of its run.
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._validation: dict[tuple[str, int], ValidationLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
@@ -147,7 +147,7 @@ class JobHistory:
         job_before_feed = self.job
         try:
             for page in read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
-                # The chain is read after the page, so it knows every lease and record that the page speaks of.
+                # The chain is read after the page, so it knows every lease and record that the page refers to.
                 self._read_chain()
                 self._read_page(page)
                 self._feed_id = page.feed_id
@@ -237,7 +237,7 @@ class JobHistory:
 
     @property
     def unaudited(self) -> list[UnauditedSteps]:
-        """The recorded steps that fewer than a threshold of verifiers audited, of workers that failed an audit."""
+        """For each worker that failed an audit, its recorded steps that fewer than a threshold of verifiers audited."""
         return self.unaudited_until(len(self.rounds))
 
     @property
@@ -247,7 +247,7 @@ class JobHistory:
 
     @property
     def diverged(self) -> bool:
-        """Whether the verifiers ended the job because training gave NaN or Inf, or its last checkpoint does."""
+        """Whether the verifiers ended the job because of NaN or Inf, or an evaluation has found them."""
         if any(point.error == DIVERGED_MODEL for point in self.validation):
             return True
         return self._failure is not None and self._failure.cause is Cause.DIVERGED
@@ -478,7 +478,7 @@ class JobHistory:
         return lease is not None and lease.key == signer and lease.id in self._find_members(update.run, update.cursor)
 
     def _find_members(self, run: str, cursor: int) -> Sequence[LeaseId]:
-        """Return the worker of each stage of a step, or none if it is not recorded and cannot be recorded soon."""
+        """Return the worker of each stage of a step, or () if the step is neither recorded nor due soon."""
         if run in self._runs and cursor in self._runs[run].cursors:
             return self._runs[run].members
         if self._open_plan is None:

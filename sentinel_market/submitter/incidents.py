@@ -42,7 +42,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
         else:
             notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
     for tally in history.audits:
-        if tally.overdue:  # The line has no counts, because it would be shown again with each record.
+        if tally.overdue:  # With counts, the line would change and be shown again after each record.
             notes.append(
                 f"Warning: Verifier {tally.verifier} has not proven audits that are due, so false steps may go unseen. "
                 f"The job's page has the counts. `sentinel job close {history.job.number}` stops a running job."
@@ -53,7 +53,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
 
 
 def first_findings(history: JobHistory) -> dict[LeaseId, FindingMessage]:
-    """Return the first finding against each worker, in the order of the feed. Other verifiers follow it up."""
+    """Return the first finding against each worker, in the order of the feed. Later findings are left out."""
     findings: dict[LeaseId, FindingMessage] = {}
     for finding in history.findings:
         findings.setdefault(finding.accused, finding)
@@ -86,15 +86,16 @@ def _describe_drop(
     history: JobHistory, record: RoundRecord, lease: LeaseId, first_finding: FindingMessage | None
 ) -> str:
     """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
-    reason = history.drop_reason(lease) or ""
-    if first_finding and first_finding.reason and first_finding.reason in reason:  # An earlier line has said it.
-        reason = ""
+    drop_reason = history.drop_reason(lease) or ""
+    finding_reason = first_finding.reason if first_finding else ""
+    if finding_reason and finding_reason in drop_reason:
+        drop_reason = ""  # The finding's own line has already given this reason.
     text = describe_event(
         "dropped",
         history.leases[lease].worker,
         slot=lease.slot,
         amount=history.burnt_deposits.get(lease, 0),
-        reason=reason,
+        reason=drop_reason,
     )
     for finding in history.findings:
         if finding.accused == lease and finding.replica < len(record.cursors):

@@ -87,7 +87,7 @@ class JobHandle:
         self.number = number
         self._connection = connection
         self._store = connection.store
-        # Only the process that has posted the job has its Python objects and the checkpoint from which it starts.
+        # Only the process that has posted the job has the user's reward functions and the starting checkpoint.
         self._posted_code = code or {}
         self._start_blobs = start_blobs
         self._history: JobHistory | None = None
@@ -108,7 +108,7 @@ class JobHandle:
         Args:
             interval: The seconds between two reports.
             **code: A GRPO job's `rewards`, `environment_factory` and `tools`. They are needed if their files have
-                moved, or if another client was given them as Python objects.
+                moved, or if another `Client` posted the job with Python objects instead of paths.
 
         Yields:
             The progress, whether or not it has changed.
@@ -125,6 +125,7 @@ class JobHandle:
         with ExitStack() as cleanup:
 
             def pause(seconds: float, job: Job, spec: JobSpec | None) -> None:
+                """Wait between two reports. For a GRPO job, answer its questions in that time."""
                 nonlocal serve
                 if serve is None and spec and spec.answering_key:
                     folder = self._connection.moved_folder or AnsweringFolder(
@@ -132,7 +133,7 @@ class JobHandle:
                     )
                     serve = folder.start_answering(self._connection.chain, job, spec, code=code, cleanup=cleanup)
                 if serve:
-                    serve(interval)  # A slow report must not shorten the time for answers.
+                    serve(interval)  # Use the full interval, however long the report has taken.
                 else:
                     time.sleep(seconds)
 
@@ -215,7 +216,7 @@ class JobHandle:
             ConfigError: There is no such job, or the identity is not one of its parties.
         """
         history = self._history
-        # A client that was closed has new connections, which the old history cannot use.
+        # After `Client.close`, the next use opens new connections, but the old history still holds the closed ones.
         if history is None or history.chain is not self._connection.chain:
             job = submitter.get_job(self._connection.chain, self.number)
             history = JobHistory(self._connection.chain, self._connection.coordinator, job.id, self._read_spec(job))
@@ -240,7 +241,7 @@ class JobHandle:
         """Find the job's newest checkpoint. The job may be of an earlier protocol.
 
         A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
-        The job that continues from it avoids verifiers that are gone. Posting it closes this job, if it is yours.
+        The new job avoids this job's absent verifiers. Posting the new job closes this one, if this one is yours.
 
         Returns:
             The input of `Client.quote_continuation`.
@@ -407,7 +408,7 @@ class JobHandle:
 def raise_if_failed(
     chain: ChainClient, job: Job, history: JobHistory | None, *, statuses: Sequence[SeenStatus], is_refunded: bool
 ) -> None:
-    """Raise an error with the cause and the way out, unless a job that is over has succeeded."""
+    """Raise an error with the cause and the way out if the job has failed. The job must be over."""
     ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
     if history and history.diverged:
         raise DivergedError(

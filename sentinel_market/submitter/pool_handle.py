@@ -69,7 +69,7 @@ class PoolHandle:
         return review_pool(self._connection.chain, self.number)
 
     def pledge(self, amount: str) -> int:
-        """Back the open run. The warnings of `review` are logged. On a test network, the faucet helps out.
+        """Back the open run. The warnings of `review` are logged. On a test network, the faucet adds funds.
 
         Args:
             amount: A decimal number in the network's currency, such as "12.5". The pool takes only what it lacks.
@@ -104,15 +104,15 @@ class PoolHandle:
         return self._connection.sender.pools.refund(self.read().number)
 
     def close_if_stalled(self) -> str:
-        """Close the pool's job that has stalled, so that its backers get their refunds. Any identity may do that.
+        """Close the pool's job if it has stalled, so that its backers get their refunds. Any identity may do that.
 
-        The first call notes the job's steps. A call three days later closes the job if it has gained under a thousandth
-        of its steps, and otherwise notes them again.
+        The first call stores the job's step count on the chain. A call at least three days later closes the job if it
+        has advanced by less than 0.1 % of its steps. Otherwise that call stores the new count.
 
         Returns:
             Sentences that say what has happened, and what to do next.
 
         Raises:
-            UserError: There is no such pool, or the last note is under three days old.
+            UserError: There is no such pool, or the stored step count is under three days old.
         """
         return close_if_stalled(self._connection.sender, self.read())

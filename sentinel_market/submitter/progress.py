@@ -28,7 +28,7 @@ from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
 _SILENCE_SHARE: Final = 0.01
-"""The advice to give up on a job's verifiers comes only once they are away for this share of its planned time."""
+"""Verifiers must be silent for at least this share of a job's planned time before we advise giving up on them."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
 

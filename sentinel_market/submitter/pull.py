@@ -66,8 +66,8 @@ def pull_result(
         folder: A new or empty folder.
         source: The submitter's names for the model and the data.
         merge: Write the full model in place of an adapter.
-        record: The number of the record whose checkpoint is written. The default is the newest, and after it come
-            the checkpoints of `save_steps`.
+        record: The number of the record whose checkpoint is written. By default the newest is written, and then
+            each checkpoint of `save_steps` in a subfolder.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
         rollouts: The folder in which a `SampleReader` has saved episodes of the job.
 
@@ -185,7 +185,7 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
 
 
 def _describe_classes(history: JobHistory, receipt: Receipt) -> str:
-    """Name the classes of the paid workers. A worker whose updates the feed has lost may have taken any."""
+    """Name the classes of the paid workers. If the feed has lost a worker's updates, all classes of the job count."""
     spec = receipt.spec
     taken: set[ComputeClass] = set()
     for signer in receipt.signers:

@@ -84,7 +84,7 @@ class ShardUpload:
         self._spec = spec
         self._corpus = read_corpus(spec, data)
         self._fetch = open_local_shards(self._corpus)
-        self._newest: str | None = None
+        self._last_uploaded: str | None = None
 
     def advance(self, coordinator: CoordinatorClient, market: Market, job: Job, *, seconds: float) -> None:
         """Upload at least one pending shard, and go on for `seconds`. Start over if the coordinator has lost shards.
@@ -95,13 +95,13 @@ class ShardUpload:
         self.is_complete = job.has_ended or not has_local_shards(self._corpus)
         if self.is_complete or not job.is_accepted:
             return
-        if self._newest is None or not coordinator.has_blob(job.id, self._newest):
-            if self._newest is not None:
+        if self._last_uploaded is None or not coordinator.has_blob(job.id, self._last_uploaded):
+            if self._last_uploaded is not None:
                 log.warning("Job %d: the coordinator has lost shards of the data. Uploading them again.", job.number)
             record = market.newest_record(job)
-            lowest = 0 if record is None else min(record.cursors, default=0)
+            lowest_cursor = 0 if record is None else min(record.cursors, default=0)
             first = list_shards(self._spec, self._corpus, range(1))  # New swarm workers are tested on batch 0.
-            self._pending = deque(first + list_remaining_shards(self._spec, self._corpus, lowest))
+            self._pending = deque(first + list_remaining_shards(self._spec, self._corpus, lowest_cursor))
         deadline = time.monotonic() + seconds
         while self._pending:
             digest = self._pending[0]
@@ -110,7 +110,7 @@ class ShardUpload:
                 if shard is None:
                     raise ShardError(digest, "is damaged on this machine; to rewrite it, repeat `tune` and answer no")
                 coordinator.put_blob(job.id, shard)
-            self._newest = self._pending.popleft()
+            self._last_uploaded = self._pending.popleft()
             if time.monotonic() >= deadline:
                 break
         self.is_complete = not self._pending
@@ -119,8 +119,9 @@ class ShardUpload:
 def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
     """Choose the checkpoint from which another job continues this one.
 
-    Verifiers store only some checkpoints at the coordinator. A newer one is rebuilt here from the updates, unless it
-    would be too large to upload, or the job is of an earlier protocol and has a stored one.
+    Verifiers store only some checkpoints at the coordinator. If the newest checkpoint is not stored, it is rebuilt here
+    from the updates. The newest stored checkpoint is used instead in two cases: the rebuilt checkpoint would be too
+    large to upload, or the job is of an earlier protocol and has a stored checkpoint.
 
     Returns:
         The `start` section of the new job file, and the blobs of a rebuilt checkpoint with the manifest last. A stored
@@ -146,8 +147,11 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
         )
     if stored:
         return spec.checkpoint_after(stored.cursors, stored.checkpoint), ()
-    # Closing a job that is not accepted deletes its blobs, so they cannot be copied afterwards.
-    if not spec.start.checkpoint or (job.is_accepted and source.is_stored(spec.start.checkpoint)):
+    if not spec.start.checkpoint:
+        return spec.start, ()
+    # The coordinator can copy only from an accepted job, because closing any other job deletes its blobs.
+    coordinator_can_copy = job.is_accepted and source.is_stored(spec.start.checkpoint)
+    if coordinator_can_copy:
         return spec.start, ()
     return spec.start, tuple(download_checkpoint(history, 0))
 

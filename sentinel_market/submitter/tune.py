@@ -42,7 +42,7 @@ def tune_on_network(
     report_to: Collection[str],
     dry_run: bool,
 ) -> TuneResult | Quote:
-    """Join, quote, pay, follow and evaluate without a question. See `sentinel_market.tune`."""
+    """Join, quote, pay, follow and evaluate without asking for confirmation. See `sentinel_market.tune`."""
     options = Options.from_values(values)
     settings = load_settings()
     terminal = Terminal()
@@ -76,7 +76,7 @@ def train_on_network(
     report_to: Collection[str] = (),
     resume_flags: str = "",
 ) -> tuple[JobHandle, Cost | None]:
-    """Post a job, follow it, and write its result. After Ctrl-C the job goes on, or in GRPO waits.
+    """Post a job, follow it, and write its result. After Ctrl-C the job keeps running, but a GRPO job waits.
 
     Args:
         resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
@@ -140,7 +140,7 @@ def train_on_network(
 
 
 def _await_pledges(client: Client, quote: Quote, terminal: Terminal) -> PoolHandle:
-    """Open a quote's pool or take it up again, and print its funding until that is over."""
+    """Open a quote's pool or find the existing one, and print its funding until the pool is full."""
     handle = client.open_pool(quote)
     number = handle.number
     terminal.print(f"Pool {number} is open. Send backers to its page: {client.coordinator.url}/#/run/{number}")

@@ -32,7 +32,7 @@ class ResultCheck:
 
 
 def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
-    """Check a result as far as possible. A chain that is gone is not a problem, and a local run has none.
+    """Check a result as far as possible. The chain is skipped if it is unreachable, or the run was local.
 
     Args:
         chain: A client of the job's chain, or None to skip the comparison with it.

@@ -7,6 +7,7 @@ SentinelError                       1
                 DownloadError
                 JobLossError
             InsufficientMemoryError
+            RewardError
         SpecError
         KeystoreError
         ChainMismatchError

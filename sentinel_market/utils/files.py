@@ -58,7 +58,7 @@ def disk_errors() -> Iterator[None]:
         cause: BaseException | None = error
         while cause is not None:
             if isinstance(cause, OSError) and cause.errno in _DISK_FAULTS:
-                # The text names no file, so a retry loop logs it once.
+                # The message names no file. It thus stays the same, and a retry loop logs it only once.
                 problem = f"this machine cannot use its disk ({os.strerror(cause.errno)})"
                 raise DiskError(f"{problem}; its owner must make room (see `df`), or repair it") from None
             cause = cause.__context__

@@ -252,7 +252,7 @@ def _exec_child(connection: socket.socket) -> NoReturn:
 
 
 def _run_child(connection: socket.socket) -> NoReturn:
-    """Call functions until the program closes the connection. A reply is an error class or None, and a value."""
+    """Call functions until the program closes the connection. A reply is (None, result) or (error class, message)."""
     global _parent  # noqa: PLW0603 (a child has one program)
     _parent = connection
     try:
@@ -302,7 +302,7 @@ class _TensorPickler(pickle.Pickler):
 def _send(connection: socket.socket, value: object) -> None:
     """Send the number of parts, and then each part after its header. The first part is the pickle.
 
-    A large tensor in the map of a file is not copied. The receiver gets the file's descriptor, and maps the file too.
+    A large memory-mapped tensor is not copied. The receiver gets the file's descriptor, and maps the file too.
     """
     stream = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []

@@ -41,7 +41,7 @@ def catch_tokenizer_errors() -> Iterator[None]:
 def _hide_panic_text() -> Iterator[None]:
     """Hold back what is written to stderr until the block ends, and discard it if the block ends with a panic.
 
-    Rust prints a panic before Python can catch it, and has no setting against that. All threads share stderr, so only
+    Rust prints a panic before Python can catch it, and has no setting to silence it. All threads share stderr, so only
     the main thread redirects it. That needs a file in memory, which only Linux has.
     """
     is_main_thread = threading.current_thread() is threading.main_thread()

@@ -44,7 +44,7 @@ def start_logging() -> None:
 
 
 def rotate_logs(directory: Path) -> None:
-    """Move the content of each large `NAME.log` to `NAME.log.1`. On a full disk it is dropped.
+    """Move the content of each large `NAME.log` to `NAME.log.1`. If the disk is full, that content is lost.
 
     The file is copied and then truncated, so any program that appends to it can keep it open.
     """

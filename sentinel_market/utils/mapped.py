@@ -20,7 +20,7 @@ from typing import BinaryIO, Final, TypeAlias
 from sentinel_market.utils.files import cache_folder, disk_errors
 
 Blob: TypeAlias = bytes | memoryview
-"""The contents of a file: in memory if they are small, and otherwise a map of the file."""
+"""The contents of a file: in memory if they are small, and otherwise memory-mapped."""
 
 LARGE_BYTES: Final = 32 << 20
 """From this size on, a new blob goes to the disk, and a map keeps its file open for `find_file`."""
@@ -43,7 +43,7 @@ def read_mapped(path: Path) -> Blob:
 
 @disk_errors()
 def join_blob(parts: Iterable[Blob]) -> Blob:
-    """Concatenate parts, holding one at a time. A large result is the map of a file in the cache folder.
+    """Concatenate parts, holding one at a time. A large result is a memory-mapped file in the cache folder.
 
     That file has no name, so its space is freed with the last view of the map, or when the process ends or is killed.
 
@@ -78,7 +78,10 @@ def map_file(descriptor: int) -> memoryview:
 
 
 def find_file(blob: Blob) -> tuple[int, int] | None:
-    """If a large blob lies in a map, return the file's descriptor, which lasts as long as the blob, and the offset."""
+    """Return the file descriptor and the offset of a large memory-mapped blob, or else None.
+
+    The descriptor stays open as long as the blob lives.
+    """
     if len(blob) >= LARGE_BYTES and not memoryview(blob).readonly:  # ctypes does not mark our maps as read-only.
         address = ctypes.addressof(ctypes.c_ubyte.from_buffer(blob))
         for addresses, descriptor in _open_files.copy().items():
@@ -88,8 +91,8 @@ def find_file(blob: Blob) -> tuple[int, int] | None:
 
 
 def write_or_link(path: Path, blob: Blob) -> None:
-    """Create a file. If the blob is the map of a whole file on the same disk, that file only gets another name."""
-    path.unlink(missing_ok=True)  # An existing file may be another name of a mapped one.
+    """Create a file. If the blob is a whole memory-mapped file on the same disk, make a hard link instead."""
+    path.unlink(missing_ok=True)  # An existing file may be a hard link to a mapped file.
     descriptor, _ = find_file(blob) or (None, 0)
     if descriptor is not None and os.fstat(descriptor).st_size == len(blob):
         with suppress(OSError):  # Only with a `dir_fd` does Python follow the link in /proc.

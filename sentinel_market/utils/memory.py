@@ -61,7 +61,7 @@ def _list_free_bytes(mount: Path, path: str, names: tuple[str, str, str]) -> lis
 def reuse_freed_memory(*, of_any_size: bool = True) -> None:
     """Make glibc reuse the memory of large tensors, and not map them anew. This holds for the whole process.
 
-    Each step makes several vectors as large as the trained weights. Fresh pages cost as much as the optimizer does.
+    Each step makes several vectors as large as the trained weights. Their page faults cost as much as the optimizer.
 
     Args:
         of_any_size: If False, a freed block of 32 MiB or more goes back to the system. A swarm needs that: its vectors

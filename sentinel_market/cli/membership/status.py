@@ -72,7 +72,7 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
         is_verifier = chain.registry.is_admitted(account, block=block)
         needed_gas = dict.fromkeys(gas, reserve // 2)  # Below this, `join` and `tune` ask for gas too.
         if is_verifier and vault.hot_key != account:
-            needed_gas[account] = reserve // RESERVE_TRANSACTIONS  # Its hot key sends all but a rare transaction.
+            needed_gas[account] = reserve // RESERVE_TRANSACTIONS  # A verifier's cold key rarely sends anything.
         status = AccountStatus(
             account=account,
             identity=identity,

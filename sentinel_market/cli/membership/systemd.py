@@ -69,7 +69,8 @@ def read_service_password(settings: Settings) -> str:
     """Return the password as a service will read it. Raises ConfigError if it does not come from a file."""
     _require_systemd()
     password = settings.password.read()
-    if password is None or settings.password.value is not None:
+    is_from_environment = settings.password.value is not None
+    if password is None or is_from_environment:
         raise ConfigError(
             f"a service reads the password from a file; write it to {settings.home_password_file}, run `chmod 600` "
             "on that, and unset SENTINEL_PASSWORD"

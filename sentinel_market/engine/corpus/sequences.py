@@ -1,14 +1,14 @@
 """The tokenized dataset of a run as one file, with a training and a validation split.
 
-`data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine. A large corpus
-has most of its training rows in `shards`, which are fetched when a batch needs them.
+`train.data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine. A large
+corpus has most of its training rows in `shards`, which are fetched when a batch needs them.
 
 A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
 of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
 marks, and `token_ids` removes them.
 
 For an objective that samples, each sequence is one prompt, and its only target marks the prompt's last token.
-What only rewards and environments read is in a second file, the *reward data*, which never leaves the user's machine.
+The inputs of rewards and environments are in a second file, the *reward data*, which never leaves the user's machine.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class Corpus:
 
     @cached_property
     def reward_data(self) -> bytes:
-        """The private file with the reward rows and the vocabulary. Only prompts have one."""
+        """The private file with the reward rows and the vocabulary. It is empty unless the sequences are prompts."""
         if not self.vocabulary.size:
             return b""
         return _REWARD_DATA.dump_json((self.train.reward_rows, self.validation.reward_rows, self.vocabulary))

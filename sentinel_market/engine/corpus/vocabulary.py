@@ -50,7 +50,7 @@ NO_VOCABULARY: Final = Vocabulary(b"", 0)
 
 
 def find_hidden_ids(tokenizer: Tokenizer) -> set[int]:
-    """Return the ids of the special tokens that mark no thought and no call. A decoded completion never has them."""
+    """Return the ids of the special tokens that decoding always removes: all that are not in `MARKERS`."""
     added = tokenizer.get_added_tokens_decoder()
     return {index for index, token in added.items() if token.special and token.content not in MARKERS}
 

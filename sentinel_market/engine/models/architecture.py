@@ -125,7 +125,7 @@ def max_seq_len(model: ModelSection) -> int:
     """Return the model's context length in tokens.
 
     Beyond its original length, longrope changes the frequencies of all positions. The loss of a document would then
-    depend on the other documents of its microbatch. So such a model ends at its original length.
+    depend on the other documents of its microbatch. So such a model is limited to its original length.
     """
     config = get_meta_model(model).config
     rope = getattr(config, "rope_parameters", None) or {}
@@ -157,7 +157,7 @@ class CacheSizes(NamedTuple):
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
         layer: The cache of the largest layer.
         attention: The same, with keys and values repeated for each query head.
-        scales: The scales and the anchors that a quantized cache needs in addition.
+        scales: What a quantized cache needs in addition: its scales, and its anchors (the first key of a document).
     """
 
     cache: int
@@ -175,7 +175,7 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
         layer = config.per_layer_config[index] if config.is_heterogeneous else config
         if layer_type == "linear_attention" and FAMILIES[config.model_type].is_recurrent:
             state = layer.linear_num_value_heads * layer.linear_key_head_dim * layer.linear_value_head_dim
-            own = repeated = 2 * state  # It counts double, because it stays fp32 beside keys of 16 bits.
+            own = repeated = 2 * state  # The state counts double, because it stays fp32 while keys have 16 bits.
         else:
             num_heads = layer.num_attention_heads
             head_dim = getattr(layer, "head_dim", None) or model.dim // num_heads
@@ -192,7 +192,10 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
 
 
 def caches_codes(model: ModelSection, *, portable: bool) -> bool:
-    """Return whether the KV cache holds codes in fp16. Some recurrent families read their keys outside attention."""
+    """Return whether the KV cache holds quantized keys and values, as fp16.
+
+    Recurrent families are excluded, because some read their cached keys outside attention.
+    """
     return portable and not get_family(model).is_recurrent
 
 

@@ -129,8 +129,8 @@ def require_base_model(
 ) -> None:
     """Validate an untrusted model section, and download the missing or damaged weights of a stage.
 
-    They stay in the store until this process ends, or requires another model. A folder that the spec names may be a
-    path on another machine, and is never read.
+    The weights cannot be evicted until this process ends, or requires another model. A folder that the spec names may
+    be a path on another machine, and is never read.
 
     Args:
         stage: One of `num_stages` pipeline stages, or None for the whole model.
@@ -161,7 +161,7 @@ def require_base_model(
     tensors = stage_tensors(model, catalog, stage, num_stages)
     if model.is_on_hub:
         kept = _stored_headers(model, tensors)
-        # A file's tensors are converted only once all of it has matched its digest.
+        # Tensors are quantized only after their whole file has matched its digest, so that file needs scratch space.
         scratch_bytes = 0 if kept == tensors else max(file.size for file in catalog.files)
         store.make_room(catalog, kept, max_disk_bytes, public_only=public_only, scratch_bytes=scratch_bytes)
     store.open_model(catalog, model.revision)

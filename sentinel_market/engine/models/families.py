@@ -183,7 +183,7 @@ def count_experts(config: Any) -> tuple[int, int]:
 
 
 def _get_layer_overrides(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the settings in which single layers differ. Raises ConfigError unless the family may have them."""
+    """Return the settings that individual layers override. Raises ConfigError unless the family may have them."""
     overrides = settings.get("per_layer_config") or {}
     allowed = _LAYER_OVERRIDES if FAMILIES[settings["model_type"]].has_layer_overrides else set()
     if isinstance(overrides, dict):

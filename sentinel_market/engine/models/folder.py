@@ -176,7 +176,7 @@ def describe_folder(folder: Path, source: str) -> Catalog:
     files = []
     for name, header in headers.items():
         size = (folder / name).stat().st_size
-        parse_header(header, name, size)
+        parse_header(header, name, size)  # This refuses a damaged file before it is hashed.
         with (folder / name).open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
             files.append(WeightFile(name=name, size=size, digest=digest))
@@ -266,11 +266,11 @@ def require_loadable(
     if embedding == head and stored_head in matched:
         tables = [matched[name] for name in (*published_shapes(model, embedding), stored_head)]
         # An untied head differs from the embedding in every row, so the first rows are enough to compare.
-        starts = set()
+        leading_bytes = set()
         for table in tables:
             stop = table.start + min(table.nbytes, _COMPARED_BYTES)
-            starts.add(read(table.file, table.start, stop))
-        if len(starts) > 1:
+            leading_bytes.add(read(table.file, table.start, stop))
+        if len(leading_bytes) > 1:
             raise ConfigError(
                 f"config.json of {model.name} ties {stored_head} to the embedding, but their values differ; "
                 "set tie_word_embeddings to false in a copy of the model"

@@ -1,7 +1,7 @@
 """Requests to the Hugging Face hub. `base_model` calls these functions.
 
 Configurations and tokenizers arrive in the hub's own cache, where a *snapshot* is the folder of one revision. Weights
-never do: `stream_file` hands their bytes to the store, which keeps only the tensors that this machine needs.
+bypass it: `stream_file` hands their bytes to the store, which keeps only the tensors that this machine needs.
 """
 
 from __future__ import annotations

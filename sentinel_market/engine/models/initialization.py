@@ -122,7 +122,7 @@ def _neutral_scale(model: ModelSection, module: nn.Module) -> float:
 def make_initial_weights(model: ModelSection, stage: int, num_stages: int, seed: int) -> Tensor:
     """Return the initial trained weights of a pipeline stage as one flat vector (see `layout`): fp32, shape [N].
 
-    A large vector is the read-only map of a file.
+    A large vector is memory-mapped, and read-only.
 
     Raises:
         ConfigError: The base model is missing.

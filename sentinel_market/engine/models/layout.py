@@ -69,7 +69,10 @@ class ParameterSpec(NamedTuple):
 
 
 def join_parameters(parameters: Iterable[Tensor]) -> Tensor:
-    """Return the flat vector [N] of a stage's fp32 parameters. A large one is a read-only map. Raises DiskError."""
+    """Return the flat vector [N] of a stage's fp32 parameters.
+
+    A large vector is memory-mapped, and read-only. Raises DiskError.
+    """
 
     def with_padding() -> Iterator[Tensor]:
         for values in parameters:

@@ -43,7 +43,8 @@ _NF4_BOUNDS: Final = ((NF4_VALUES[:-1] + NF4_VALUES[1:]) / 2).numpy()
 _MIN_DIVISOR: Final = 1e-38
 _FP4_MAGNITUDES: Final = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 _FP4_VALUES: Final = torch.cat([_FP4_MAGNITUDES, -_FP4_MAGNITUDES])
-# These tables give both values of a byte, as one int64. NF4 has the first weight in the high half, MXFP4 in the low.
+# These tables give both values of a byte, as one int64. NF4 has the first weight in the high nibble, and MXFP4 in the
+# low nibble.
 _NF4_PAIRS: Final = torch.cartesian_prod(NF4_VALUES, NF4_VALUES).view(torch.int64).flatten()
 _MXFP4_PAIRS: Final = torch.cartesian_prod(_FP4_VALUES, _FP4_VALUES).flip(1).view(torch.int64).flatten()
 _MXFP4_SCALES: Final = torch.tensor([2.0 ** (exponent - 127) for exponent in range(256)])

@@ -1,8 +1,8 @@
 """The *store*: this machine's disk cache of base models.
 
 A base model has a folder that is named after its digest. It holds the model's catalog, and one file for each tensor
-that this machine has needed, with its published name and type. All processes map these files, so they share one copy
-in memory too. `store_tensors` writes, `load_stored_tensor` reads, and `make_room` deletes old downloads.
+that this machine has needed, with its published name and type. All processes memory-map these files, and so share
+one copy. `store_tensors` writes, `load_stored_tensor` reads, and `make_room` deletes old downloads.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def tensor_path(digest: str, name: str) -> Path:
 
 
 def load_stored_tensor(model: ModelSection, name: str) -> Tensor:
-    """Map a tensor of the base model, by its published name and in its published type. Do not write to it.
+    """Memory-map a tensor of the base model, by its published name and in its published dtype. Do not write to it.
 
     Each call makes a new mapping, which ends when the tensor and its views are freed.
 
@@ -371,7 +371,7 @@ def _write_lock(folder: Path) -> Iterator[Path]:
     descriptor = _lock(folder.with_suffix(".lock"), fcntl.LOCK_EX)
     scratch = folder / "unfinished"
     try:
-        shutil.rmtree(scratch, ignore_errors=True)  # A killed process has left it.
+        shutil.rmtree(scratch, ignore_errors=True)  # A killed process may have left it behind.
         folder.mkdir(exist_ok=True, mode=0o700)
         scratch.mkdir()
         yield scratch
@@ -449,20 +449,20 @@ def _extract_tensors(
     folder: Path, file: WeightFile, header: str, *, tensors: Collection[TensorHeader], chunks: Chunks
 ) -> None:
     """Write these tensors of a file into a folder. Raises ConfigError if the file has another header or digest."""
-    other_file = ConfigError(
+    mismatch_error = ConfigError(
         f"{file.name} does not have the digest {file.digest[:16]} and the header that the spec names; "
         "delete any copy of it in your Hugging Face cache, or plan the run again"
     )
     reader = _HashingReader(chunks)
     start = len(header.encode()).to_bytes(LENGTH_BYTES, "little") + header.encode()
     if b"".join(reader.read_until(len(start))) != start:
-        raise other_file
+        raise mismatch_error
     for tensor in sorted(tensors, key=lambda tensor: (tensor.start, tensor.nbytes)):
         reader.skip_until(tensor.start)
         _write_tensor(_path_in(folder, tensor), tensor, reader.read_until(tensor.start + tensor.nbytes))
     reader.skip_until(file.size)
     if reader.hasher.hexdigest() != file.digest:
-        raise other_file
+        raise mismatch_error
 
 
 def _write_tensor(path: Path, tensor: TensorHeader, values: Iterable[memoryview]) -> None:

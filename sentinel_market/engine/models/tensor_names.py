@@ -1,8 +1,8 @@
 """Maps the parameters of the meta model to the tensors in a base model's published files.
 
 A multimodal checkpoint has its text model under a prefix, and many mixtures of experts have one tensor for each expert
-where `transformers` has a stack of all. The spec states both. So the names follow from the spec alone, and not from
-the files that a machine happens to hold.
+where `transformers` has a stack of all. The spec states both, as `tensor_prefix` and `fused_experts`. So the names
+follow from the spec alone, and not from the files that a machine happens to hold.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def with_tensor_names(model: ModelSection, names: Collection[str]) -> ModelSecti
     matches = (candidate for candidate in candidates if _published_name(candidate, embedding) in names)
     model = next(matches, candidates[0])
     # Qwen3.5-MoE stacks the experts of its layers, but not those of multi-token prediction.
-    has_single_experts = any(f".{EXPERTS}.0." in name and not is_unused_tensor(model, name) for name in names)
-    return replace(model, fused_experts=not has_single_experts)
+    has_separate_experts = any(f".{EXPERTS}.0." in name and not is_unused_tensor(model, name) for name in names)
+    return replace(model, fused_experts=not has_separate_experts)
 
 
 def published_shapes(model: ModelSection, name: str) -> dict[str, tuple[int, ...]]:
@@ -68,8 +68,8 @@ def assemble_parameter(model: ModelSection, name: str, load: Callable[[str], Ten
     """
     parts = [load(stored) for stored in published_shapes(model, name)]
     shape = get_meta_model(model).get_parameter(name).shape
-    has_single_experts = len(shape) > parts[0].ndim
-    return torch.cat(parts).view(shape) if has_single_experts else parts[0]
+    has_separate_experts = len(shape) > parts[0].ndim
+    return torch.cat(parts).view(shape) if has_separate_experts else parts[0]
 
 
 def is_unused_tensor(model: ModelSection, name: str) -> bool:

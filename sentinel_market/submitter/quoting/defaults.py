@@ -25,7 +25,7 @@ _MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
 _TIMEOUT_SECONDS: Final = 120
 """The default total delay after which a worker is dropped, before its time to catch up is added."""
 _CHECKPOINT_SHARE: Final = 1 / 20
-"""The share of the time in which a verifier uploads checkpoints, besides the last and the best checkpoint."""
+"""The share of its time that a verifier may spend on uploading checkpoints, not counting the last and the best."""
 _MIN_CHECKPOINT_ROUNDS: Final = 3
 """The fewest rounds between two checkpoint uploads.
 
@@ -77,7 +77,7 @@ def make_job(
 ) -> JobSpec:
     """Return the job file. `num_audits` applies unless the options set it.
 
-    Unless the options set `eval_sequences`, it is halved until the verifier can evaluate in time.
+    The default `eval_sequences` is halved until the verifier can evaluate in time.
     """
     verification = VerificationSection(audit=options.audit, num_audits=given_or(options.num_audits, num_audits))
     job = JobSpec.from_train_spec(spec, rounds=rounds, verification=verification)

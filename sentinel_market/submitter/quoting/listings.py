@@ -44,7 +44,7 @@ class Ranking:
 
     Attributes:
         needed: How many machines the job needs.
-        num_replicas: It can use this many times as many. A swarm starts with the workers that come.
+        num_replicas: The job can use up to `needed * num_replicas` machines, because a swarm need not be full.
         obstacles: One obstacle for each machine that was removed from `listings`.
     """
 
@@ -88,8 +88,8 @@ def rank_workers(workers: Ranking, workload: JobWorkload, compute_class: Compute
     """Put the idle workers first, and then the cheap ones. Overpriced workers come last.
 
     Returns:
-        The ranking, and the workers with a plausible price, cheapest first. Only those count for the median, so that
-        false listings can neither raise nor lower it at will.
+        The ranking, and the workers with a plausible price, cheapest first. Only plausible prices count for the median,
+        so that false listings cannot move the median at will.
     """
     costs = {
         item: _standard_cost(on_worker(workload, item, compute_class), item.machine, item.hourly_price)
@@ -120,7 +120,7 @@ def on_worker(workload: W, worker: Listing, compute_class: ComputeClass) -> W:
 def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -> float:
     """Return a machine's hourly price times its seconds for a standard step. It only serves to compare machines."""
     seconds = replace(workload, hardware=machine).step_seconds(_STANDARD_BATCH_SIZE, bits=2)
-    # Waiting counts as much as renting a CPU, so that a very slow machine ranks low even if it is free.
+    # The submitter's waiting is priced like a rented CPU, so that a very slow machine ranks low even if it is free.
     return (hourly_price + usual_hourly_price(flops=0)) * max(machines.MIN_STEP_SECONDS, seconds)
 
 

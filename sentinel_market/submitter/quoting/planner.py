@@ -36,14 +36,17 @@ _ACCEPTABLE_SECONDS: Final = 3600
 _ACCEPTABLE_SLOWDOWN: Final = 3
 """A longer job may be this many times slower in the chosen class than in the fastest."""
 _MIXED_SLOWDOWN: Final = 1.1
-"""A mixed job is preferred at any price, unless it takes this many times as long as a plan with no fewer workers."""
+"""A mixed job is preferred at any price, up to this slowdown.
+
+It is compared with the fastest plan that has at least as many workers.
+"""
 
 
 def plan_job(request: JobRequest) -> JobPlan:
     """Return the best plan for the machines that are online.
 
-    A swarm's workers may come weeks later. So if too few are online to fill a swarm, and the job does not suit them,
-    it is planned for workers like the verifiers, on a home link and at the usual price.
+    A swarm's workers may come weeks later. So if too few are online to fill a swarm, and no plan suits them, the
+    job is planned for stand-in workers: the verifiers' machines, on a home link and at the usual price.
 
     Raises:
         UserError: The job cannot run. The message gives the reason and a way out.
@@ -64,7 +67,7 @@ def _choose_plan(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
 
     A swarm with local steps also gets a mixed plan for each native class that a worker has. Such a plan comes first,
-    because it shuts out no card, and lets each card train in its fastest class.
+    because it excludes no GPU, and lets each GPU train in its fastest class.
     """
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
     pricing.parse_accounts("allowed_workers", request.options.allowed_workers)
@@ -246,11 +249,15 @@ def _draft_plans(
     num_skipped = (len(workers) - 1) // 2 if request.options.replicas > 1 else 0
     worker = slowest_machine(workers, compute_class, num_skipped)
     verifier = slowest_machine(verifiers, compute_class)
-    first = replace(_make_workload(request, compute_class, worker), verifier=verifier)
-    if first.is_swarm:  # `first` decides the size of a microbatch, which must keep the fastest card busy too.
-        first = replace(first, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1))
-        first = replace(first, portable=classes[-1].is_portable)  # That class launches more kernels for a microbatch.
-    if first.is_swarm:
+    # This workload decides the size of a microbatch.
+    sizing_workload = replace(_make_workload(request, compute_class, worker), verifier=verifier)
+    if sizing_workload.is_swarm:  # A microbatch must also keep the fastest GPU busy, so skip all slower workers.
+        sizing_workload = replace(
+            sizing_workload, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1)
+        )
+        # The portable class launches more kernels for a microbatch.
+        sizing_workload = replace(sizing_workload, portable=classes[-1].is_portable)
+    if sizing_workload.is_swarm:
         write_spec = partial(swarm.write_spec, request, compute_class)
     else:
         write_spec = partial(solo.write_spec, request, compute_class)
@@ -260,11 +267,11 @@ def _draft_plans(
         size = spec.training.batch_size
         seconds = [listings.on_worker(workload, item, compute_class).compute_seconds(size) for item in workers]
         paces = tuple(workload.compute_seconds(size) / own for own in seconds)
-        return replace(workload, chain_seconds=first.chain_seconds, paces=paces)
+        return replace(workload, chain_seconds=sizing_workload.chain_seconds, paces=paces)
 
     machines = [item.machine for item in workers + verifiers]
-    for draft in draft_specs(first, request.options, machines, write=write_spec, fit=fit):
-        add_rounds = swarm.add_rounds if first.is_swarm else solo.add_rounds
+    for draft in draft_specs(sizing_workload, request.options, machines, write=write_spec, fit=fit):
+        add_rounds = swarm.add_rounds if sizing_workload.is_swarm else solo.add_rounds
         spec = add_rounds(fit(draft), draft, replace(request.options, reply_seconds=request.reply_seconds))
         if len(classes) > 1:
             spec = _add_portable_class(spec, classes[1], verifier)
@@ -276,7 +283,7 @@ def _draft_plans(
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
         workload = replace(expected_workload(fit(spec)), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
-        if first.is_swarm:
+        if sizing_workload.is_swarm:
             plan = swarm.without_outliers(request, plan)
             plan = swarm.fit_audits(request, plan)
         yield plan
@@ -285,7 +292,7 @@ def _draft_plans(
 def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine) -> JobSpec:
     """Return a mixed job, in which a verifier replays a portable update about as quickly as a native one.
 
-    If a native update is replayed in under half a round, a portable update may take that half.
+    The replay of a portable update may always take half a round, even if a native update takes less.
     """
     local_steps = spec.training.local_steps
 
@@ -297,7 +304,7 @@ def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine
 
     native_seconds, portable_seconds = list_audit_seconds(with_steps(local_steps))
     allowed_seconds = max(native_seconds, spec.rounds.seconds / 2)
-    # A judge also replays the qualifying step.
+    # A judge also replays the qualifying step, so one step is added before scaling, and subtracted afterwards.
     steps = int((local_steps + 1) * allowed_seconds / portable_seconds) - 1
     job = with_steps(max(min_portable_steps(local_steps), min(steps, local_steps)))
     return replace(job, rounds=replace(job.rounds, audit_seconds=int(max(list_audit_seconds(job)))))

@@ -32,7 +32,7 @@ _AUCTION_SECONDS: Final = 600
 _SWARM_PRICE_MARGIN: Final = 1.25
 """A swarm pays this many times what its expected workers ask, since later workers differ and no auction adapts."""
 _DEADLINE_MARGIN: Final = 1.5
-"""With local steps, the default deadline is this many times the job's time with its fewest workers."""
+"""With local steps, the default deadline is this many times the job's time with `min_replicas` workers."""
 _POSTING_SECONDS: Final = 600
 """The storage fee pays for this much more time, because the chain's clock is read before the job is posted."""
 

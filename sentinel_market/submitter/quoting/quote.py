@@ -119,7 +119,7 @@ def make_quote(
 
     Args:
         earlier: The checkpoint that the run continues, if any.
-        derived: The options that follow from that checkpoint. The fingerprint ignores them, because a repeated command
+        derived: The options computed from that checkpoint. The fingerprint ignores them, because a repeated command
             may find a newer checkpoint.
 
     Raises:

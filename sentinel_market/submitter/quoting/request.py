@@ -134,7 +134,10 @@ class JobPlan:
 
     @property
     def longest_seconds(self) -> float:
-        """The estimated training time of a swarm with local steps and only `min_replicas` workers. Else `seconds`."""
+        """The estimated training time if only `min_replicas` replicas join.
+
+        Without local steps, it equals `seconds`.
+        """
         spec = self.spec
         if not spec.training.has_local_steps:
             return self.seconds

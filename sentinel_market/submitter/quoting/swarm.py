@@ -32,11 +32,17 @@ from sentinel_market.utils.errors import SpecError
 _ROUND_SECONDS: Final = (10, 20, 30, 45, 60, 90, 120, 180, 300, 450, 600, 900, 1200, 1500, MAX_ROUND_SECONDS)
 """The candidate times of a round. No default is shorter, since the estimates leave out small delays."""
 _LONG_ROUND_SECONDS: Final = range(2 * MAX_ROUND_SECONDS, MAX_LOCAL_ROUND_SECONDS + 1, MAX_ROUND_SECONDS)
-"""Further candidates. Replicas learn less in long rounds, so only transfers and merges that need them get them."""
+"""Further candidates.
+
+Replicas learn less in long rounds, so these are tried only if transfers and merges are too slow for shorter rounds.
+"""
 _MAX_PACE: Final = 2
 """By default, an update may have this many times the steps that the median worker does in a round."""
 _ROUND_MARGIN: Final = 1.25
-"""A synchronous round lasts up to this many times the median worker's time. A missing worker costs the difference."""
+"""A synchronous round lasts up to this many times the median worker's time.
+
+If a worker is missing, the others wait until that limit.
+"""
 _TOLERANCE: Final = 1.01
 """A shorter round or lag is preferred if the job takes at most this many times as long."""
 _MAX_BITS_SLOWDOWN: Final = 1.02
@@ -46,7 +52,7 @@ _MAX_PRICE_FACTOR: Final = 3
 _MIN_SPEEDUP: Final = 2
 """The speedup over synchronous steps that local steps must reach, because they learn less per token."""
 _COMPUTE_PER_WAIT: Final = 4
-"""The target ratio of a synchronous step's computing time to its waiting time, and of a long round's."""
+"""The target ratio of computing time to waiting time, in a synchronous step and in a long round."""
 
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
@@ -134,7 +140,7 @@ def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobW
     """Return the spec for the workload's local steps."""
 
     def can_send(batch_size: int, bits: GradientBits) -> bool:
-        # Four bits always pass, because with 2 bits a large model learns much less.
+        # Four bits always pass this test, so 2 bits are never the default. With 2 bits, a large model learns much less.
         return workload.pace_seconds(batch_size, bits) <= _MAX_BITS_SLOWDOWN * workload.pace_seconds(batch_size, 4)
 
     # Without local steps, enlarge the step until computing outweighs the waits for transfers and for the record.
@@ -190,7 +196,8 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
         is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1
         is_fast = not choices or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))
-        # Only local steps may have long rounds, and only they stream the trained layers.
+        # Long rounds need local steps. So does a worker that is short of memory, because trained layers are streamed
+        # only with local steps.
         needs_local_steps = job.rounds.seconds > MAX_ROUND_SECONDS or find_worker_shortage(job, workload.worker)
         if (is_brief or is_fast) and not needs_local_steps:
             return 1

@@ -58,7 +58,7 @@ def _first_prompts(corpus: Corpus, part: Sequences, count: int) -> Prompts:
 
 
 def _time_episode(run: PreparedRun, sampling: SamplingSection, prompts: Prompts) -> float:
-    """Play one turn in a group for each prompt, and return the mean seconds of an episode that takes all its turns."""
+    """Time one turn of a group of episodes for each prompt, and extrapolate to the seconds of one full episode."""
     with catch_tokenizer_errors():
         turns = [prompts.vocabulary.tokenizer.encode(text, add_special_tokens=False).ids for text in _TEXTS]
     turns = [[*turn[: sampling.max_tokens - 1], *sampling.stop_tokens[:1]] for turn in turns]
@@ -71,6 +71,6 @@ def _time_episode(run: PreparedRun, sampling: SamplingSection, prompts: Prompts)
         episodes = [[opening, turn] for opening, turn in zip(responder.reset(), cycle(turns))]
         turn_start = monotonic()
         responder.reply(dict(enumerate(episodes)))
-        further_turns = (monotonic() - turn_start) * max(0, sampling.max_turns - 2)
+        further_turns_seconds = (monotonic() - turn_start) * max(0, sampling.max_turns - 2)
         responder.score(episodes)
-    return (monotonic() - start + further_turns) / len(episodes)
+    return (monotonic() - start + further_turns_seconds) / len(episodes)

@@ -9,6 +9,9 @@ Start at `prepare.prepare`, which runs these steps in order:
 5. `splitting`      documents         ->  a training part and a validation set
 6. `packing`        documents         ->  sequences of equal length
 
+A *group* holds the documents of one row, which stay in the same split. A *stage* is a run in a chain of continued runs
+with different data, and not a pipeline stage.
+
 The result is a `Corpus` of `engine.corpus`. A large dataset passes these steps in blocks, and is written as shards.
 `settings` has the settings of each step. `reading` takes one source through steps 1 to 5, block by block.
 `trained_rows` knows the training rows of a run's earlier stages, which are read last and never validated on.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 PAGE_BYTES: Final = 1 << 20
 """Tokens are written in files of at least this size. So a small dataset leaves no file."""
 _STAMP: Final = attrgetter("st_ino", "st_size", "st_mtime_ns", "st_ctime_ns")
-"""These change with a file's content. Unlike the time of modification, `st_ctime_ns` cannot be set back."""
+"""These fields change with a file's content. Unlike the time of modification, `st_ctime_ns` cannot be set back."""
 
 _Result = TypeVar("_Result")
 
@@ -36,7 +36,7 @@ class TokenCache:
     """Keeps the results of one source's calls of the tokenizer, in the folder from `find_folder`.
 
     A file holds a *page*: the results of consecutive calls, by the digests of their arguments. A page is named by its
-    first call, so a reader that makes the same calls finds each page when it needs that page.
+    first call, so a run that repeats the same calls in order loads each page at that call.
     """
 
     def __init__(self, folder: Path) -> None:

@@ -59,7 +59,7 @@ def estimate_data(
     may_repeat_often = weights and tokens and not is_small_budget
     if is_read_whole and not may_repeat_often:
         return None
-    # Any budget makes the sequences full. So a huge one keeps the packing, and still reads the whole sample.
+    # With a token budget, `prepare` packs full sequences. A huge budget keeps that packing, and reads the whole sample.
     sample_mix = MixSettings(tokens=_MAX_TOKENS if tokens else None)
     sample_split = replace(settings.split, earlier_data=())
     prepared = prepare(samples, tokenizer, replace(settings, mix=sample_mix, split=sample_split))
@@ -121,19 +121,20 @@ def _divide_budget(budget: float, sizes: list[float], weights: Sequence[float]) 
     return [min(size, limit) for size in sizes]
 
 
-def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
-    """Return a source with only its first `room` characters of training rows, and their fraction of all rows."""
+def _take_sample(source: DataSource, characters_left: float) -> tuple[DataSource, float]:
+    """Return a source with only its first training rows, up to `characters_left`, and their fraction of all rows."""
     files = []
     read = total = 0.0
-    # Beside tables, other files are often notes or pictures that `prepare` leaves out. So only the tables count.
+    # In a source with tables, the other files are often notes or pictures that `prepare` leaves out. So only the tables
+    # count.
     tables = [file for file in source.train if not file.is_plain_file]
     for file in tables or source.train:
         size = file.path.stat().st_size if file.path else file.num_rows
         total += size
-        if room > 0:
+        if characters_left > 0:
             try:
-                rows, fraction, room = _read_start(file, room, size)
-                files.append(replace(file, rows=iter(rows), is_sample=room <= 0))
+                rows, fraction, characters_left = _read_start(file, characters_left, size)
+                files.append(replace(file, rows=iter(rows), is_sample=characters_left <= 0))
             except NoDataError:  # `prepare` reads the file again, and reports the error.
                 files.append(file)
                 fraction = 1
@@ -142,8 +143,8 @@ def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
     return replace(source, train=files), sampled_fraction
 
 
-def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], float, float]:
-    """Return the first `room` characters of a file's rows, their fraction of the file, and the room that is left.
+def _read_start(file: DataFile, characters_left: float, size: float) -> tuple[list[Row], float, float]:
+    """Return a file's first rows up to `characters_left`, their fraction of the file, and the new `characters_left`.
 
     `size` is the file's bytes, or its rows if it has no path.
     """
@@ -160,16 +161,17 @@ def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], fl
             size = pyarrow.parquet.read_metadata(file.path).num_rows
         progress = opened[0].tell() if opened and not is_parquet else len(rows) + 1
         position = progress / size
-        # A file is read in chunks, so its position belongs to the rows only after the last row of a chunk.
-        if length >= room and position > fraction:
+        # The file's position advances a chunk at a time. So stop only where it has just advanced, because `fraction`
+        # then matches the rows taken so far.
+        if length >= characters_left and position > fraction:
             break
         rows.append(row)
         length += len(str(row))
         fraction = position
     else:
         fraction = 1
-    if length > room:  # A CSV file or a JSON array is a single chunk.
-        count = math.ceil(len(rows) * room / length)
+    if length > characters_left:  # A CSV file or a JSON array is a single chunk.
+        count = math.ceil(len(rows) * characters_left / length)
         fraction = fraction * count / len(rows)
         rows = rows[:count]
-    return rows, fraction, room - length
+    return rows, fraction, characters_left - length

@@ -3,6 +3,9 @@
 It loads, parses and tokenizes the rows, truncates the documents, splits off a validation set, and packs the documents
 into sequences. It holds a few blocks of rows at a time. The first block of each source decides the sequence length
 and the validation set. The sources are then interleaved, and a mixture of more than one block becomes shards.
+
+The steps are lazy. Steps 1 to 5 first run only on the first block of each source. Packing (step 6) then pulls all
+later blocks through them. The package's docstring lists the steps, and defines *group* and *stage*.
 """
 
 from __future__ import annotations
@@ -59,9 +62,12 @@ log = logging.getLogger(__name__)
 TEXT_PROMPT_LEN: Final = 16
 """A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt."""
 _MAX_TEXT_SAMPLES: Final = 1000
-"""No metric scores plain text, so these samples are only a choice for the few that are shown."""
+"""The limit on samples of plain text. No metric scores them, and only a few are shown."""
 _MAX_PRETRAINING_SEQ_LEN: Final = 8192
-"""The longest default. A configuration with a longer context describes a model that was extended after pretraining."""
+"""The limit on the default sequence length in pretraining.
+
+A configuration with a longer context describes a model that was extended after pretraining.
+"""
 
 _Pack: TypeAlias = Callable[[list[DocumentGroup]], Sequences]
 
@@ -107,7 +113,7 @@ class _Split:
         train: The training groups of each source, which are read on demand.
         validation: The validation groups of all sources.
         validation_by_source: The same groups for each source. It is empty unless several sources contribute.
-        shared_prompts: The hashes of the prompts that may be on both sides.
+        shared_prompts: The hashes of the prompts that may be in both splits. See `find_shared_prompts`.
         earlier_prompts: The hashes of the validation prompts on which an earlier stage has trained.
     """
 
@@ -132,7 +138,7 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     column_map = _parse_columns(settings.rows)
     report = DataReport(pairs=column_map.pairs, prompts=column_map.prompts)
 
-    # Steps 1 to 3: load, parse and tokenize.
+    # Steps 1 to 3: load, parse and tokenize the first block of each source.
     sources = read_sources(
         data,
         column_map,
@@ -147,19 +153,19 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     for source in sources:
         first_rows += source.rows + source.validation_rows
 
-    # Step 4: truncate.
+    # Step 4: choose the sequence length and the truncation. Each source applies `truncate` to the blocks that it reads.
     is_pretraining = settings.sequences.from_scratch and any(row.group.is_text for row in first_rows)
     seq_len = _resolve_seq_len(first_rows, settings.sequences, settings.rows, is_pretraining=is_pretraining)
     truncate = _choose_truncation(settings.rows, settings.sequences.max_seq_len, encoder)
 
-    # Step 5: split, and interleave the sources.
+    # Step 5: split off the validation set. `mixture` is a lazy iterator over the training groups of all sources.
     keep_shares = bool(settings.mix.weights)
     split = _split_sources(
         sources, settings.split, truncate, seq_len=seq_len, keep_shares=keep_shares, seed=settings.seed, report=report
     )
     mixture = interleave(split.train, keep_shares=keep_shares, tokens=settings.mix.tokens)
 
-    # Step 6: pack.
+    # Step 6: pack. This consumes `mixture`, and so reads the rest of the data.
     pack = _choose_packing(
         settings.rows,
         replace(settings.sequences, seq_len=seq_len),
@@ -169,57 +175,70 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
         reward_columns=report.reward_columns,
     )
     block_tokens = get_block_tokens(column_map)
-    first_block = take_block(mixture, block_tokens)
+    first_block = take_block(mixture, block_tokens)  # It is kept for the example and the chat format below.
     packer = _CorpusPacker(pack, split, report)
-    shards, train = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
+    shards, unsharded = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
+    # A reader adds its rows and columns to the report only when it ends. Close those that the mixture left unfinished.
     for source in sources:
-        source.reader.close()  # A reader that has not ended now reports what it has read.
+        source.reader.close()
     _require_mapped_columns(data, column_map, report)
-    corpus = packer.finish(train, shards, task=settings.rows.task)
+    corpus = packer.finish(unsharded, shards, task=settings.rows.task)
 
+    # Complete the report, and collect what evaluation and the result folder need.
     _report_sizes(report, split, settings.mix, corpus=corpus)
     _report_overlap(report, split, packer.trained_prompts)
     _report_example(report, first_block[0], encoder)
     sample_groups = _untruncated(shuffled(split.validation, settings.seed), first_rows)
-    answered_groups = first_block + split.validation if column_map.prompts else split.validation
+    # The model generates answers to the validation prompts, and in GRPO also to the training prompts.
+    generation_groups = first_block + split.validation if column_map.prompts else split.validation
     chats = _list_chats(first_block)
     return PreparedData(
         corpus=corpus,
         report=report,
         samples=make_samples(sample_groups, encoder, pairs=column_map.pairs),
         chat=bool(chats),
-        tool_format=find_tool_format(answered_groups, encoder, column_map),
+        tool_format=find_tool_format(generation_groups, encoder, column_map),
         saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
     )
 
 
-def _parse_columns(rows: RowSettings) -> ColumnMap:
+def _parse_columns(row_settings: RowSettings) -> ColumnMap:
     column_map = ColumnMap.parse(
-        rows.mapping, prompt=rows.prompt, completion=rows.completion, pairs=rows.pairs, prompts=rows.task is not None
+        row_settings.mapping,
+        prompt=row_settings.prompt,
+        completion=row_settings.completion,
+        pairs=row_settings.pairs,
+        prompts=row_settings.task is not None,
     )
-    if rows.task is None:
+    if row_settings.task is None:
         return column_map
-    return replace(column_map, has_code=rows.task.sampling.has_code, environment=rows.task.sampling.environment)
+    return replace(
+        column_map, has_code=row_settings.task.sampling.has_code, environment=row_settings.task.sampling.environment
+    )
 
 
 def _resolve_seq_len(
-    first_rows: list[EncodedRow], sequences: SequenceSettings, rows: RowSettings, *, is_pretraining: bool
+    first_rows: list[EncodedRow],
+    sequence_settings: SequenceSettings,
+    row_settings: RowSettings,
+    *,
+    is_pretraining: bool,
 ) -> int:
     """Return the user's sequence length, or else one that suits the first rows of the data."""
-    if sequences.seq_len:
-        return sequences.seq_len
+    if sequence_settings.seq_len:
+        return sequence_settings.seq_len
     if is_pretraining:
-        return min(sequences.max_seq_len, _MAX_PRETRAINING_SEQ_LEN)
-    seq_len = choose_seq_len(first_rows, sequences.max_seq_len, pairs=rows.pairs)
-    if rows.task:
-        seq_len += rows.task.sampling.max_tokens
-    return min(seq_len, sequences.max_seq_len)
+        return min(sequence_settings.max_seq_len, _MAX_PRETRAINING_SEQ_LEN)
+    seq_len = choose_seq_len(first_rows, sequence_settings.max_seq_len, pairs=row_settings.pairs)
+    if row_settings.task:
+        seq_len += row_settings.task.sampling.max_tokens
+    return min(seq_len, sequence_settings.max_seq_len)
 
 
-def _choose_truncation(rows: RowSettings, max_seq_len: int, encoder: Encoder) -> Truncate:
-    if rows.task:
-        return partial(rows.task.keep_gradable, encoder=encoder)
-    if rows.pairs:
+def _choose_truncation(row_settings: RowSettings, max_seq_len: int, encoder: Encoder) -> Truncate:
+    if row_settings.task:
+        return partial(row_settings.task.keep_gradable, encoder=encoder)
+    if row_settings.pairs:
         return partial(drop_long_pairs, max_seq_len=max_seq_len)
     return partial(truncate_examples, max_seq_len=max_seq_len)
 
@@ -242,14 +261,15 @@ def _split_sources(
         shared_prompts |= find_shared_prompts([row.group for row in source.rows])
 
     validation_streams = []
+    # `interleave` does not say where a group is from, so each group's source is remembered by its fingerprints.
     source_indices: dict[tuple[bytes, ...], int] = {}
     for index, source in enumerate(sources):
-        part = source.split(truncate, seq_len, earlier, seed=seed, shared_prompts=shared_prompts)
-        for group in part:
+        source_validation = source.split(truncate, seq_len, earlier, seed=seed, shared_prompts=shared_prompts)
+        for group in source_validation:
             source_indices[group.fingerprints] = index
-        if part:
-            read_part = partial(cut_texts, part, seq_len)
-            validation_streams.append(Stream(source.validation_from, read_part, source.share))
+        if source_validation:
+            read_validation = partial(cut_texts, source_validation, seq_len)
+            validation_streams.append(Stream(source.validation_from, read_validation, source.share))
     if len(sources) > 1:
         report.validation_from = ", ".join(stream.name for stream in validation_streams)
     validation = list(interleave(validation_streams, keep_shares=keep_shares))
@@ -258,8 +278,8 @@ def _split_sources(
     for group in validation:
         by_source[source_indices[group.fingerprints]].append(group)
 
-    # Only the prompts that we have split off are held out. For a validation set that somebody else has chosen, that
-    # could drop most of the training rows, so the report warns instead.
+    # Training rows that share a prompt with the validation set are dropped, but only if we have split that set off.
+    # With a separate validation set, this rule could drop most of the training rows, so the report warns instead.
     held_out_prompts: set[bytes] = set()
     for source, groups in zip(sources, by_source, strict=True):
         if not source.validation_rows:
@@ -280,17 +300,23 @@ def _split_sources(
 
 
 def _choose_packing(
-    rows: RowSettings, sequences: SequenceSettings, *, fill: bool, seed: int, padding_id: int, reward_columns: set[str]
+    row_settings: RowSettings,
+    sequence_settings: SequenceSettings,
+    *,
+    fill: bool,
+    seed: int,
+    padding_id: int,
+    reward_columns: set[str],
 ) -> _Pack:
     """Return the function that turns groups into sequences. `pack_documents` explains `fill`."""
-    seq_len = sequences.seq_len
+    seq_len = sequence_settings.seq_len
 
     def pack(groups: list[DocumentGroup]) -> Sequences:
-        if rows.task:
-            return rows.task.pack(groups, seq_len, seed, columns=reward_columns)
-        if rows.pairs:
+        if row_settings.task:
+            return row_settings.task.pack(groups, seq_len, seed, columns=reward_columns)
+        if row_settings.pairs:
             return pack_pairs(groups, seq_len, seed=seed, padding_id=padding_id)
-        if sequences.packing:
+        if sequence_settings.packing:
             return pack_documents(groups, seq_len, seed=seed, padding_id=padding_id, fill=fill)
         return separate_documents(groups, seq_len, seed=seed, padding_id=padding_id)
 

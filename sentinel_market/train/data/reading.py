@@ -55,7 +55,10 @@ BLOCK_TOKENS: Final = 1 << 25
 MAX_VALIDATION_TOKENS: Final = 1 << 21
 """A separate validation set is read up to this many tokens, because every party of a job downloads it."""
 _MIN_FIRST_BLOCK: Final = 65_536
-"""However small its share of the budget, a source's first block has this many tokens to split a validation set off."""
+"""A small budget never shrinks a source's first block below this many tokens.
+
+The validation set is split off that block.
+"""
 _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
 
@@ -74,6 +77,7 @@ class Source:
 
     Attributes:
         share: Its share of the tokens, from 0 to 1.
+        reader: The generator of the remaining rows. Close it to add its statistics to the report.
         rows: The training rows of the first block.
         validation_rows: Its separate validation set, if it has one.
         validation_from: The name of that set, or else of the source.
@@ -99,14 +103,14 @@ class Source:
         if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
             rows += take_block(self.reader, share * BLOCK_TOKENS)
         self._num_first_rows = len(rows)
-        self._has_splits = _has_training_rows(rows)
+        self._uses_split_column = _has_training_rows(rows)
         ppm = parse_share(validation)
         named_validation = validation if ppm is None else None
         validation_rows = _read_validation(files, named_validation, column_map, encoder=make_encoder(), report=report)
-        if self._has_splits:
+        if self._uses_split_column:
             rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
         else:
-            report.unused_columns.add("split")  # It would leave no training row.
+            report.unused_columns.add("split")  # Following this column would leave no training row.
         if column_map.has_reset:
             distinct = _tell_copies_apart(rows + validation_rows, report)
             validation_rows = distinct[len(rows) :]
@@ -118,9 +122,9 @@ class Source:
         self.validation_from = report.validation_from if validation_rows else files.name
         self._reopen = reopen
         self._block_tokens = size / 16  # The later blocks are smaller, so that little is read beyond the budget.
-        self._is_read = False
+        self._has_begun_reading = False
         self._has_later_blocks = False
-        self._ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
+        self._validation_ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
         self._column_map = column_map
         self._report = report
         self._train: list[DocumentGroup] = []
@@ -133,7 +137,7 @@ class Source:
         groups = self._train
         if self.validation_rows:
             groups = truncate(self.validation_from, self.validation_rows, seq_len, report=self._report)
-        elif not self._ppm:
+        elif not self._validation_ppm:
             return []
         if earlier.missing:
             raise ConfigError(
@@ -149,18 +153,18 @@ class Source:
             return untrained
 
         # The source has no validation set of its own, so one is split off its untrained groups.
-        wanted = max(1, count_tokens(groups) * self._ppm // PPM)
+        wanted_tokens = max(1, count_tokens(groups) * self._validation_ppm // PPM)
         trained_prompts = collect_prompts(trained) | earlier.find_prompts(untrained)
         new_answers, candidates = separate_by_prompt(untrained, trained_prompts - shared_prompts)
         if new_answers:
             note = "an earlier stage has trained on the prompt, so it cannot serve for validation"
             self._report.notes[note] += len(new_answers)
         self._train, validation = split_off_validation(
-            candidates, wanted, seed, trained=trained + new_answers, shared_prompts=shared_prompts
+            candidates, wanted_tokens, seed, trained=trained + new_answers, shared_prompts=shared_prompts
         )
         if trained or new_answers:  # The report explains why the validation set may be small or empty.
             return validation
-        self._report.misses_share |= is_far_from(count_tokens(validation), wanted)
+        self._report.misses_share |= is_far_from(count_tokens(validation), wanted_tokens)
         if not validation:
             pairs = self._column_map.pairs
             more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
@@ -172,7 +176,7 @@ class Source:
     ) -> Iterator[DocumentGroup]:
         """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
         has_trained = False
-        is_first_epoch = not self._is_read
+        is_first_epoch = not self._has_begun_reading
         for block in self._read_blocks(truncate, seq_len, held_out):
             trained, untrained = earlier.separate(block)
             has_trained |= bool(trained)
@@ -189,18 +193,18 @@ class Source:
 
     def _read_blocks(self, truncate: Truncate, seq_len: int, held_out: HeldOut) -> Iterator[list[DocumentGroup]]:
         """Yield the training groups of each block, except those that are in the validation set of any source."""
-        report = DataReport() if self._is_read else self._report  # Only the first pass reports what it drops.
+        report = DataReport() if self._has_begun_reading else self._report  # Only the first pass reports what it drops.
         rows: Iterator[EncodedRow] = self.reader
-        if self._has_later_blocks:  # The reader has ended, and only the first block is still in memory.
+        if self._has_later_blocks:  # An earlier pass has used up the reader, and only the first block was kept.
             all_rows = self._encode(self._reopen().train, encoder=self._make_encoder(), report=report)
             rows = islice(all_rows, self._num_first_rows, None)
-        self._is_read = True
-        # A lone source that has split its own validation set off has no overlap with it.
+        self._has_begun_reading = True
+        # Overlap needs several sources or a separate validation set. `split_off_validation` itself leaves none.
         may_overlap = self.share < 1 or self.validation_rows
         yield _drop_overlap(self._train, held_out, report) if may_overlap else self._train
         while block := take_block(rows, self._block_tokens):
             self._has_later_blocks = True
-            if self._has_splits:
+            if self._uses_split_column:
                 block = _drop_other_splits(block, report)
             with suppress(ConfigError):  # Truncation has dropped every row of this block, and has reported that.
                 groups = truncate(self.name, block, seq_len, report=report)
@@ -261,7 +265,7 @@ def read_sources(
 
 
 def get_block_tokens(column_map: ColumnMap) -> float:
-    """Return the tokens of a block. Only supervised data is sharded, so pairs and prompts are one endless block."""
+    """Return the tokens of a block. Only supervised data is sharded, so pairs and prompts are one unlimited block."""
     if column_map.pairs or column_map.prompts:
         return math.inf
     return BLOCK_TOKENS
@@ -358,7 +362,10 @@ def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[Encod
 
 
 def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
-    """Give each row its own identity if most rows are copies. They are then placeholders for the tasks of `reset`."""
+    """Give each row its own identity if most rows are copies.
+
+    Such rows are only placeholders, because the environment's `reset` draws each task.
+    """
     num_distinct = len({row.group.fingerprints for row in rows})
     if num_distinct > len(rows) / 2:
         return rows

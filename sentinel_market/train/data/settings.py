@@ -66,7 +66,8 @@ class SequenceSettings:
         max_seq_len: The model's context length, in tokens.
         seq_len: The tokens of a sequence; 0 chooses it from the data.
         packing: Whether documents may share a sequence. Turn it off for recurrent layers, which leak state across them.
-        from_scratch: Whether the model has no weights. Text then fills its sequences, by default to the context length.
+        from_scratch: Whether the model has no weights. Plain text is then packed into full sequences, and `seq_len`
+            defaults to the context length, up to 8,192.
 
     Raises:
         ConfigError: The sequence length does not fit the model.

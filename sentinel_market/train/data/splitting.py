@@ -1,11 +1,12 @@
 """Step 5 of the data pipeline: split off a validation set without leakage. A conversation is never split.
 
-`data.prepare` calls `split_off_validation` if the data has no validation set, and `remove_overlap` if it has one.
+`reading.Source` calls `split_off_validation` if it has no validation set of its own, and `remove_overlap` if the
+validation set has rows from elsewhere.
 Both work on *groups*: the tokenized examples of one row, or a part of a long text. A chat's group has one
 *fingerprint* for each answer, which is a hash of the conversation up to that answer. Any other group has a single
 fingerprint. So the last fingerprint identifies a group, and the earlier ones show which shorter chats it continues.
 
-Groups with the same prompt stay on one side too, unless it is a *shared prompt*; see `find_shared_prompts`.
+Groups with the same prompt stay in one split too, unless it is a *shared prompt*; see `find_shared_prompts`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 _MAX_BRANCHES: Final = 4
 """A prefix with more continuations than this is generic, like a greeting, and does not identify a conversation."""
 _NEARLY_ALL: Final = 0.9
-"""A prompt that this fraction of the rows has, such as "Write a poem.", describes the task and not an example."""
+"""If this fraction of the rows has the same prompt, such as "Write a poem.", the prompt only describes the task."""
 _GREETING_SHARE: Final = 0.05
 """A prompt is a greeting if it has more different continuations than this fraction of the rows."""
 
@@ -76,12 +77,12 @@ def split_off_validation(
     """Return the training part and the validation set, which has about `wanted` tokens.
 
     Copies form a cluster, which stays together. So do rows that have the same prompt, or that continue each other.
-    Of a text that is longer than the whole validation set, only the end is used for validation.
+    If a text is longer than the whole validation set, only its end is used for validation.
     The validation set is empty if all groups form one cluster.
 
     Args:
         trained: Further groups, which must go into the training part.
-        shared_prompts: The hashes of the prompts that may be on both sides.
+        shared_prompts: The hashes of the prompts that may be in both splits.
     """
     total = count_tokens(groups)
     train = list(trained)

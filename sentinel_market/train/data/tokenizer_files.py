@@ -119,7 +119,7 @@ def require_contained(path: Path, folder: Path) -> None:
 def _copy_file(path: Path, folder: Path, target: Path) -> None:
     require_contained(path, folder)
     # transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
-    if path.name != "tokenizer.model":  # Beside tokenizer.json, it is not read.
+    if path.name != "tokenizer.model":  # That file is not read if there is a tokenizer.json.
         require_file(path, str(folder))
     if path.is_file():
         copy = target / path.relative_to(folder)

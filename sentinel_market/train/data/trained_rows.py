@@ -40,7 +40,7 @@ def save_trained(corpus_digest: str, blocks: Iterable[bytes]) -> None:
 
 
 def export_trained(corpus_digests: Iterable[str], folder: Path) -> None:
-    """Copy the files of these corpora into a folder, as far as the cache has them."""
+    """Copy the files of these corpora into a folder, skipping those that the cache lacks."""
     for digest in corpus_digests:
         if _path(digest).is_file():
             write_atomically(folder / digest, _path(digest).read_bytes())
@@ -68,7 +68,7 @@ class TrainedRows:
 
     def __init__(self, corpus_digests: Iterable[str]) -> None:
         self.missing: list[Path] = []
-        parts = [np.array([[1 << 56, 0]])]  # This key is above all others, so each search ends at an entry.
+        parts = [np.array([[1 << 56, 0]])]  # This sentinel key is above all others, so each search ends at an entry.
         for path in map(_path, corpus_digests):
             try:
                 content = zlib.decompress(path.read_bytes())
@@ -87,7 +87,7 @@ class TrainedRows:
         A text whose end is untrained is divided between the two. A chat counts as trained if one of its answers is
         trained, unless that answer belongs to a common opening, such as a greeting.
         """
-        if len(self._keys) == 1:  # There is only the key that ends each search.
+        if len(self._keys) == 1:  # Nothing is trained: the only key is the sentinel from `__init__`.
             return [], groups
         keys = [key for group in groups for key in _list_keys(group)]
         untrained_tokens = self._look_up(keys)
@@ -118,7 +118,10 @@ class TrainedRows:
         return {prompt for prompt in prompts if _key(prompt) in entries}
 
     def _look_up(self, keys: list[int]) -> dict[int, int]:
-        """Return the smallest `num_omitted` for each of these keys that is trained. It may have other keys too."""
+        """Return the smallest `num_omitted` for each of these keys that is trained.
+
+        The result may have other keys too.
+        """
         positions = self._keys.searchsorted(keys)
         return dict(zip(self._keys[positions].tolist(), self._num_omitted[positions].tolist(), strict=True))
 

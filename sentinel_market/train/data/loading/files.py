@@ -45,8 +45,8 @@ _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
 _LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
 # This matches the start of a JSON object, also inside one or two arrays.
 _JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
-# This matches a first line that is a whole JSON value, after any byte-order mark. Unless the file is an array, a later
-# line that is an object will do, because the first may be broken.
+# This matches a first line that is a whole JSON value, after any byte-order mark. Unless the file is an array, a
+# later line that is a JSON object matches too, because the first line may be broken.
 _JSON_LINE = re.compile(rb'(\xef\xbb\xbf)?+\s*+(\{.*\}|\[.*\]|".*"|(?!\[)(?s:.*?)\n\{.*\})\s*\n')
 # This matches what follows a JSON value on its line, unless that is another row.
 _TRAILING_TEXT = re.compile(r"[ \t]*[^\s\ufeff{[]")
@@ -57,7 +57,7 @@ _MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULT
 
 
 class BrokenLine(Row):
-    """An empty row in place of a line that cannot be read. `problem` continues `location`, and ends with a fix."""
+    """An empty row in place of a line that cannot be read. Its message is `location` followed by `problem`."""
 
     def __init__(self, path: Path, number: int, problem: str) -> None:
         self.location = f"line {number} of {path}"
@@ -92,7 +92,7 @@ class LineCounter:
 
 
 def has_bad_characters(text: str) -> bool:
-    """Return whether a text has NUL or a surrogate, which no tokenizer takes. Invalid UTF-8 is decoded to those."""
+    """Return whether a text has NUL or a surrogate, which no tokenizer takes. Invalid UTF-8 becomes surrogates."""
     try:
         return b"\0" in text.encode()  # This is many times faster than a regular expression.
     except UnicodeEncodeError:
@@ -113,7 +113,7 @@ def read_rows(path: Path, on_open: Callable[[BinaryIO], object] = id) -> Iterato
     """Yield the rows of a file. Each chunk of a plain text is one row with the column `text`.
 
     Args:
-        on_open: Receives the stored file, whose position tells how much has been read.
+        on_open: Receives the open file before any decompression. Its position tells how much has been read.
 
     Raises:
         NoDataError: The file is empty or is not text.

@@ -1,6 +1,6 @@
 """Dataset discovery: find the files, and assign each to the train, validation or test split.
 
-`data.prepare` calls `open_sources`. A *source* is a file, a folder, a glob pattern, a dataset of the Hugging Face hub,
+`reading` calls `open_sources`. A *source* is a file, a folder, a glob pattern, a dataset of the Hugging Face hub,
 or rows in memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or
 CSV. Any other file is one plain text.
 """
@@ -53,7 +53,8 @@ _SPLIT_WORDS: Final[dict[str, Split]] = {
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", re.ASCII)
-_ENDLESS: Final = 1e15
+_UNKNOWN_NUM_ROWS: Final = 1e15
+"""A stream of unknown length counts as practically endless."""
 _METADATA_STEMS: Final = ("readme", "license", "licence", "dataset_info", "dataset_infos", "dataset_dict")
 
 
@@ -67,8 +68,8 @@ class DataFile:
     """The split that its name indicates, or None."""
     is_plain_file: bool = False
     path: Path | None = None
-    num_rows: float = _ENDLESS
-    """The rows of a split that has no path, as far as they are known without reading."""
+    num_rows: float = _UNKNOWN_NUM_ROWS
+    """For a split without a path, its number of rows, if that is known without reading it."""
     is_sample: bool = False
     """Whether a dry run's sample ends with this file, so that the source may go on beyond `rows`."""
 
@@ -149,7 +150,7 @@ def open_sources(data: Data) -> list[DataSource]:
 
 
 def require_no_validation_file(source: DataSource) -> None:
-    """Raise ConfigError if a source of a mixture is a file such as test.jsonl, which a shell's pattern can add."""
+    """Raise ConfigError if a source of a mixture is a file such as test.jsonl, which a shell glob may match."""
     path = Path(source.name)
     if path.is_file() and _split_of_path(Path(path.name)) in ("validation", "test"):
         raise ConfigError(
@@ -159,7 +160,7 @@ def require_no_validation_file(source: DataSource) -> None:
 
 
 def open_source(data: Data, position: str = "") -> DataSource:
-    """Like `open_sources` for one source. `position` tells the names of objects in a list apart."""
+    """Like `open_sources` for one source. `position`, such as " at index 2", ends the name of in-memory data."""
     if isinstance(data, DataSource):
         return data
     name = get_data_name(data)
@@ -340,7 +341,7 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
     if isinstance(data, list | tuple):
         return [DataFile(name, _list_rows(name, data), num_rows=len(data))]
     if _is_arrow_table(data):
-        return [DataFile(name, _table_rows(name, data), num_rows=length_hint(data) or _ENDLESS)]
+        return [DataFile(name, _table_rows(name, data), num_rows=length_hint(data) or _UNKNOWN_NUM_ROWS)]
     import datasets
 
     if isinstance(data, datasets.Dataset | datasets.IterableDataset):
@@ -360,7 +361,7 @@ def _open_dataset(name: str, dataset: Any, split: Split | None = None) -> DataFi
     # The card of a dataset on the hub usually states the rows of each split.
     split_infos = dataset.info.splits or {}
     stated_rows = getattr(split_infos.get(str(dataset.split)), "num_examples", 0)
-    num_rows = getattr(dataset, "num_rows", stated_rows or _ENDLESS)
+    num_rows = getattr(dataset, "num_rows", stated_rows or _UNKNOWN_NUM_ROWS)
     return DataFile(name, _dataset_rows(name, dataset), split, num_rows=num_rows)
 
 

@@ -153,7 +153,7 @@ class ColumnMap:
         has_code: Whether a Python function grades the prompts. It may read any column.
         environment: The environment whose tools each prompt shows, if the run has one.
         text_columns: The result of `find_text_columns` for the file that is being read.
-        is_optional: Whether a file that has no column of `main` is read by the usual names, as in a mixture.
+        is_optional: Whether a file without any column of `main` falls back to the usual names. A mixture sets it.
     """
 
     main: Layout = field(default_factory=dict)
@@ -242,8 +242,8 @@ class ColumnMap:
         if any((column.lower(), meaning) == ("instruction", "prompt") for column, meaning in main.items()):
             allowed_companions = allowed_companions | _ALPACA_INPUTS
         if "prompt" in main.values():
-            stories: Layout = dict.fromkeys(self.text_columns, "context")
-            allowed_companions = stories | allowed_companions
+            prose_columns: Layout = dict.fromkeys(self.text_columns, "context")
+            allowed_companions = prose_columns | allowed_companions
         # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
         replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
         if "--prompt" in main:
@@ -263,9 +263,10 @@ class ColumnMap:
 
 
 def find_text_columns(rows: Sequence[Row]) -> list[str]:
-    """Return the lower-case names of the columns in which most of these rows, and at least 3, have their own sentence.
+    """Return the lower-case names of the columns that hold prose.
 
-    Whatever its name, such a column may be the story of a question, so it counts as context.
+    Such a column has a distinct sentence in most of these rows, and in at least 3. Whatever its name, it may hold the
+    passage that a question is about, so it counts as context.
     """
     sentences = set()
     for row in rows:
@@ -298,7 +299,7 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
 def propose_prompt(row: Row, layout: Layout, unseen: Sequence[str], *, answer: object) -> str:
     """Return the `--prompt` option that appends unseen context to the prompt of a layout.
 
-    If the row's `answer` is one digit or capital letter, and not itself a choice, a list of choices gets such labels.
+    If the row's `answer` is one digit or capital letter, and not itself a choice, the choices are labeled likewise.
     """
     lines = []
     for name in ("prompt", "input"):

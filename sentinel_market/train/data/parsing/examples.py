@@ -45,6 +45,7 @@ from sentinel_market.train.data.parsing.messages import (
     TEXT_PARTS,
     Message,
     MessageReader,
+    last_role,
     link_tool_results,
     read_tools,
     with_reasoning,
@@ -334,7 +335,11 @@ class RowReader:
         raw_messages = as_message_list(cell)
         if raw_messages:
             self.unused_columns.update(inputs)
-            return as_context(self._messages.read_messages(raw_messages))
+            messages = self._messages.read_messages(raw_messages)
+            # The reader leaves out an empty last question. The answer before it must not become a prefill.
+            if messages and messages[-1].role == "assistant" and last_role(raw_messages) == "user":
+                raise DropRowError("its last message has no content")
+            return as_context(messages)
         has_only_input = inputs and is_empty(cell)
         if not has_only_input:
             texts.insert(0, self._read_plain("prompt"))
@@ -418,7 +423,7 @@ class RowReader:
         return as_context(messages) if self._rejected_cell() is not None else messages
 
     def _with_reasoning_column(self, answer: Message) -> Message:
-        """Add the row's reasoning column to the answer, unless the answer has it or the cell is in `_SWITCHES`."""
+        """Add the row's reasoning column to the answer, unless the answer has reasoning. `_SWITCHES` are ignored."""
         column, cell = self._first_cell("reasoning")
         if not column:
             return answer

@@ -57,14 +57,14 @@ class FieldTemplate:
         return {_split_name(name, row)[0] for _, name, _ in self.pieces if name}
 
     def find_empty(self, row: Row) -> list[str]:
-        """Return the names that have no value in this row. Raises the errors of `fill`."""
+        """Return the placeholders that have no value in this row. Raises the errors of `fill`."""
         return [name for _, name, _ in self.pieces if name and _is_blank(self._look_up(name, row))]
 
     def fill(self, row: Row) -> Any:
         """Return the text, or "" if all its values are empty. A lone placeholder gives its value unchanged.
 
         Raises:
-            DropRowError: The row lacks a name, or a value cannot be written as text.
+            DropRowError: The row lacks a placeholder's column or key, or a value cannot be written as text.
         """
         (literal, name, form), *others = self.pieces
         if not (literal or form or others):

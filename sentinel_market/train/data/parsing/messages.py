@@ -232,7 +232,7 @@ class MessageReader:
         return parts
 
     def _keys_to_read(self, raw: dict[str, Any]) -> dict[str, Any]:
-        """Return a copy without empty values and ignored keys."""
+        """Return a copy of a message or a part without its empty values and its ignored keys."""
         filled = {str(key): value for key, value in raw.items() if not is_empty(value)}
         self.unused_keys.update(filled.keys() & self._ignored)
         return {key: value for key, value in filled.items() if key not in self._ignored}

@@ -45,7 +45,7 @@ _BETTER_MODEL: Final = "use a model whose template keeps them, such as Qwen/Qwen
 _FOLD_SYSTEM: Final = "to put it into the first user message, add --chat-template fold-system"
 _EMPTY_REASONING: Final = re.compile(r"\s*(<think>)?\s*</think>")
 _HEADER_CHARACTERS: Final = 7
-"""This many last characters of a prompt identify the header of an answer, such as `[/INST]`."""
+"""The number of characters at the end of a prompt that identify the header of an answer, such as `[/INST]`."""
 _MAX_PREAMBLE_CHARACTERS: Final = 32
 """A template may begin every answer with up to this many fixed characters, such as an empty think block."""
 
@@ -90,7 +90,8 @@ class ChatTemplate:
             answered = self._render(
                 ChatExample((question, Message("assistant", _PLACEHOLDER))), add_generation_prompt=False
             )
-            self.is_raw = 2 * _PLACEHOLDER in answered
+            question_then_answer = _PLACEHOLDER + _PLACEHOLDER
+            self.is_raw = question_then_answer in answered
             ending = answered.rpartition(_PLACEHOLDER)[2]
             written = [token for token in self.special_tokens if token in ending]
             if written:
@@ -213,7 +214,7 @@ class ChatTemplate:
                     f"correct the row, or {_BETTER_MODEL}"
                 ) from None
             if [message.role for message in chat.messages[:2]] == ["system", "user"]:
-                # This raises if the system message is not the cause.
+                # Retry without the system message. If that fails too, its error is raised instead.
                 self._render(replace(chat, messages=chat.messages[1:]), add_generation_prompt=add_generation_prompt)
                 raise RefuseDataError(
                     f"has a system message, which the model's chat template rejects; {_FOLD_SYSTEM}"

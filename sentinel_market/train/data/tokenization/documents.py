@@ -57,7 +57,7 @@ class Document:
     question: str = ""
     """The message before the first answer."""
     prompt_hashes: tuple[bytes, ...] = ()
-    """For each answer of its row that is learned or sampled, a hash of everything before that answer."""
+    """For each learned or sampled answer in the document's row, a hash of everything before that answer."""
     row: RewardRow = field(default_factory=RewardRow)
     """The dataset row, for rewards and metrics. Its `references` are set only for GRPO prompts."""
     pending_text: str = ""
@@ -79,7 +79,7 @@ class Document:
         return blake3(self.ids.tobytes()).digest()
 
     def piece(self, start: int, length: int) -> Document:
-        """Return at most `length` positions, from `start` on. The piece of a document with a start token has one too.
+        """Return at most `length` positions, from `start` on. Each piece keeps the document's start token, if any.
 
         The start token replaces the piece's first token, which is the last target of the previous piece. So each token
         is still a target exactly once.

@@ -129,7 +129,10 @@ class Encoder:
             return str(self._tokenizer.decode(list(ids), **options))
 
     def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
-        """Decode without special tokens, like `Vocabulary.decode`. `keep_special` keeps those of thoughts and calls."""
+        """Decode without special tokens, like `Vocabulary.decode`.
+
+        `keep_special` keeps the markers of reasoning and tool calls.
+        """
         shown = [token for token in ids if token not in self._hidden_ids]
         return self.decode(shown, skip_special_tokens=not keep_special)
 
@@ -214,7 +217,8 @@ class Encoder:
 
     def _encode_formatted_prompt(self, chat: ChatExample) -> EncodedExample:
         """Encode a prompt and its answer as plain text, because the prompt already has the template's tokens."""
-        prompt, answer = chat.messages[0], chat.messages[-1]
+        prompt = chat.messages[0]
+        answer = chat.messages[-1]
         if len(chat.messages) > 2 or chat.tools or chat.has_input or answer.tool_calls or answer.reasoning:
             raise RefuseDataError(
                 "has an already formatted prompt as well as further messages, tools or an input; remove the "
@@ -256,11 +260,11 @@ class Encoder:
             # The tokenizer may merge the newlines after a think tag with the start of the answer. That cannot happen
             # at inference, so such a prompt and its answer are tokenized separately.
             borders = (text.text[max(0, span.start - 8) : span.start + 1] for span in text.answers)
-            is_apart = self.template.is_raw or any("think>\n\n" in border for border in borders)
-            tokenize = self._tokenize_per_span if is_apart else self._tokenize_with_mask
+            tokenize_separately = self.template.is_raw or any("think>\n\n" in border for border in borders)
+            tokenize = self._tokenize_per_span if tokenize_separately else self._tokenize_with_mask
             ids, learned = self._call(tokenize, text.text, text.answers)
             row = chat_as_row(messages[: answers[0]], messages[answers[0]])
-            del answers[: len(text.answers)]
+            del answers[: len(text.answers)]  # Now `answers[0]` is the first answer of the next text.
             document = Document(
                 ids,
                 learned,

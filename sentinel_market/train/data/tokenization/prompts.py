@@ -47,13 +47,13 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     if not main.keys() <= row.keys():
         return {}
     unread = {"reasoning"}
-    if column_map.has_code:  # A column such as `label` is then an input of the function.
+    if column_map.has_code:  # A column such as `label` is then an input of the reward function.
         unread |= {"label", "unsupported"}
         if prompt == "prompt":  # This is TRL's format, in which the prompt is complete.
             unread |= {"context", "history"}
-            if not holds_tools(row.get("tools")):  # A list of names, for example, is only for the function.
+            if not holds_tools(row.get("tools")):  # A list of names, for example, is only for the reward function.
                 unread.add("tools")
-    if column_map.environment:  # It has its own tools, with which the model may have to look the context up.
+    if column_map.environment:  # An environment has its own tools, and the model may have to fetch the context.
         unread |= {"context", "tools"}
     layout = column_map.with_companions(main, row)
     return {column: meaning for column, meaning in layout.items() if meaning not in unread or column in named}

@@ -1,6 +1,6 @@
 """The loop that parses and tokenizes all rows of all files, and records skipped data in the report.
 
-`data.prepare` calls `encode_files` for the training files and for the validation files. A row's *layout* maps its
+`reading.Source` calls `encode_files` for the training files and for the validation files. A row's *layout* maps its
 columns to fields, by their names or by the `--map` option (a `ColumnMap`). An invalid row is dropped, and a file
 without examples is left out.
 """
@@ -36,13 +36,13 @@ from sentinel_market.utils.text import escape_controls
 
 _INSPECTED_ROWS: Final = 20
 _MAX_UNKNOWN_ROWS: Final = 10_000
-"""A file that begins with this many rows of an unknown format is given up, because a stream may never end."""
+"""A file that begins with this many rows of an unknown format is skipped, because a stream may never end."""
 _BATCH_CHARACTERS: Final = 1 << 22
 """Texts are tokenized in batches of up to about this size."""
 _MIN_ROW_CHARACTERS: Final = 256
 """A row counts as at least this many characters, because its Python objects take more memory than its text."""
 _READ_AHEAD: Final = 16
-"""A batch is at most the size of all earlier batches divided by this, so that little is read beyond a budget."""
+"""A batch ends at `characters read so far / _READ_AHEAD`, so that little is read beyond a token budget."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ def _read_files(
     has_examples = False
     for file in sorted(files, key=lambda file: file.is_plain_file):
         if has_examples and file.is_plain_file:
-            # Beside tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
+            # Next to tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
             left_out.append(NoDataError(f"{file.name} is a text file next to tables of examples"))
             continue
         file_report = DataReport(files=1)
@@ -281,7 +281,8 @@ def _with_reward_rows(
         reward_row = with_own_cells(document.row, row, layout, stored=stored)
         reward_row = replace(reward_row, location=source.location)
         if document.tools and isinstance(reward_row.prompt, str):
-            # A function gets completions in the form of their prompts, and only messages can hold calls.
+            # A reward function gets a completion as messages only if its prompt is messages, and tool calls need that
+            # form.
             reward_row = replace(reward_row, prompt=document.row.prompt)
         if column_map.has_code:
             columns = as_json(reward_row.columns)

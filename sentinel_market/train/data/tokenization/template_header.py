@@ -18,7 +18,10 @@ from sentinel_market.train.data.tokenization.documents import Document
 FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro %}"
 _LINE: Final = re.compile(r"\{# (\w+) as in training #\}.*\n")
 _SERVER_ARGUMENTS: Final = ("enable_thinking", "date_string")
-"""The arguments that llama.cpp always passes to a template. A default never applies, so the header overrides them."""
+"""The arguments that llama.cpp always passes to a template.
+
+A template's defaults for them would never apply, so the header overrides the passed values.
+"""
 
 
 def reads_variable(template: str, name: str) -> bool:

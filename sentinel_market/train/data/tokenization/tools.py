@@ -42,7 +42,7 @@ def encode_open_prompt(encoder: Encoder, chat: ChatExample) -> list[int]:
 def detect_tool_format(
     encoder: Encoder, tools: Sequence[dict[str, Any]], template_kwargs: dict[str, Any]
 ) -> ToolFormat:
-    """Return the format that reads back the calls of the chat template, and writes replies as it does.
+    """Return the format that parses the chat template's tool calls, and writes tool replies as the template does.
 
     Args:
         tools: The JSON schemas of all tools, as `apply_chat_template` takes them.
@@ -129,7 +129,7 @@ def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolF
 
 
 def _without_thoughts(text: str) -> str:
-    """Remove the empty thoughts, which templates write in some turns and not in others."""
+    """Remove the tags of empty think blocks, which templates write in some turns and not in others."""
     return re.sub(r"</?think>\s*", "", text)
 
 
