@@ -45,15 +45,18 @@ def _parse_row(text: str) -> dict[str, Any]:
 
 
 def _parse_prompt(text: str) -> str | list[dict[str, Any]]:
-    """Return the messages of a chat in JSON. Any other text is the prompt itself."""
+    """Return the messages of a text that looks like a chat, and any other text as it is. Raises ConfigError."""
+    is_list_of_objects = re.match(r"\s*\[\s*\{", text) and text.rstrip().endswith(("]", "}"))
+    has_role = re.search(r"""\brole["']?\s*:""", text)
+    if not (is_list_of_objects and has_role):
+        return text
     try:
-        messages = json.loads(text)
-    except (ValueError, RecursionError):
-        return text
-    if not isinstance(messages, list) or not messages:
-        return text
-    is_chat = all(isinstance(message, dict) and "role" in message for message in messages)
-    return messages if is_chat else text
+        return list(json.loads(text))
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(
+            f"the prompt looks like a list of messages, but is not valid JSON ({error}); "
+            """write it like '[{"role": "user", "content": "Hi"}]'"""
+        ) from None
 
 
 @command("generate", example='sentinel generate my-model "How much stake do I have?"')

@@ -87,7 +87,11 @@ class Variables(BaseSettings):
     @field_validator("home")
     @classmethod
     def _require_folder(cls, home: Path) -> Path:
-        if home.exists() and not home.is_dir():
+        try:
+            exists = home.exists()
+        except OSError as error:
+            raise ValueError(f"it cannot be opened ({error.strerror})") from None
+        if exists and not home.is_dir():
             raise ValueError("it is not a folder")
         return home
 

@@ -419,7 +419,12 @@ def _answer_and_score(
 
 def _summarize_scores(groups: list[_GroupScores], rows: _Rows, notes: list[str]) -> Evaluation:
     """Average each metric over the answers that it has scored, and count their rows."""
-    metrics = dict(average_metrics(list(chain.from_iterable(groups))))
+    answers = list(chain.from_iterable(groups))
+    metrics = dict(average_metrics(answers))
+    if metrics.get("tools/call_frequency"):  # The failures are a share of the calls, and not of the answers.
+        shares = [scores["tools/failure_frequency"] for scores in answers]
+        calls = [scores["tools/call_frequency"] for scores in answers]
+        metrics["tools/failure_frequency"] = fmean(shares, weights=calls)
     scored_rows = dict.fromkeys(metrics, 0)
     best_rewards = []
     for group in groups:

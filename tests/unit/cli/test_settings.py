@@ -123,3 +123,9 @@ def test_an_error_is_one_line_without_secrets(name: str) -> None:
 def test_empty_and_lower_case_variables_are_ignored() -> None:
     empty = {name: "" for name in VARIABLE_HELP if name != "SENTINEL_PASSWORD"}
     assert load_from(empty | {"sentinel_debug": "1", "debug": "1"}) == load_from({})
+
+
+def test_a_home_that_cannot_be_inspected_is_a_wrong_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", "x" * 300)
+    with pytest.raises(ConfigError, match=r"SENTINEL_HOME.*too long"):
+        load_settings()

@@ -409,3 +409,12 @@ def test_the_environments_are_closed_if_the_model_fails(monkeypatch: pytest.Monk
     with pytest.raises(ZeroDivisionError):
         sentinel_market.tune("base", ROWS, validation=0, **AGENT)
     assert Path("closedFalse").exists()
+
+
+def test_the_share_of_failed_calls_covers_all_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.train.evaluation.generation._MAX_OPEN_EPISODES", 1)
+    source = SOURCE.replace("self.won = False", "self.won = self.done = secret == 0")  # This episode makes no call.
+    Path("env.py").write_text(source.replace("self.won = number == self.secret", "raise ValueError"))
+    metrics = sentinel_market.evaluate("base", ROWS[:2], environment_factory="env.py:Guess", max_tokens=100).metrics
+    assert metrics["tools/call_frequency"] == 0.5
+    assert metrics["tools/failure_frequency"] == 1

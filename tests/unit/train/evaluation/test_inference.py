@@ -414,3 +414,41 @@ def test_messages_get_the_answer_of_transformers(sentinel: CommandLine, num_mess
 def test_bad_messages_get_a_sentence(name: str, chat: Any) -> None:
     with pytest.raises(UserError, match="the prompt"):
         generate(name, chat)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[{"role": "user", "content": "Hi."},]',
+        "[{'role': 'user', 'content': 'Hi.'}]",
+        "[{role: user, content: Hi.}]",  # The shell has removed the quotes.
+        '[{"role": "user", "content": "Hi."}, {"content": "Yes?"}]',
+        '[{"role": "user", "content": "Hi."}, {"role": "assistant", "content": "Yes?"}, {"role": "user", "txt": "A"}]',
+    ],
+)
+def test_a_mistyped_chat_is_not_answered(sentinel: CommandLine, text: str) -> None:
+    assert "the prompt" in sentinel("generate", "adapter", text, "--max-tokens", 1, code=2).output
+
+
+def test_a_repeated_reward_counts_twice_as_in_training() -> None:
+    def one(completions: list[str], **_: object) -> list[float]:
+        return [1.0] * len(completions)
+
+    assert evaluate("adapter", CHATS[:1], rewards=[one, one], max_tokens=1).metrics["reward"] == 2
+
+
+def test_a_limit_above_the_usable_rows_claims_no_sample() -> None:
+    rows = [*CHATS[:4], *[{"prompt": "Say nothing.", "completion": ""}] * 2]
+    assert "sample" not in str(evaluate("adapter", rows, metric_examples=5))
+
+
+@pytest.mark.parametrize("row", [CHATS[0], PAIRS[0]])
+def test_nobody_is_told_to_raise_the_length_beyond_the_context(row: dict[str, str]) -> None:
+    with pytest.raises(UserError, match="the model reads no more"):
+        evaluate("adapter", [row | {"prompt": "x" * 200}], seq_len=1000)
+
+
+def test_evaluate_recognizes_an_unfinished_run(tmp_path: Path) -> None:
+    (tmp_path / "run-state").mkdir()
+    with pytest.raises(UserError, match="no result yet"):
+        evaluate(tmp_path, CHATS)

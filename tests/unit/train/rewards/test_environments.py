@@ -29,6 +29,7 @@ from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError, RewardError
+from sentinel_market.utils.interrupts import interruptible
 
 ROWS = [RewardRow(prompt="q", columns={"secret": line}, location=f"train.jsonl, line {line}") for line in (1, 2)]
 SEEDS = [5, 2**64 - 1]
@@ -514,3 +515,33 @@ def test_an_environment_survives_a_lost_connection(start, monkeypatch):
     for instance in batch.instances:
         instance.judge = Mock(side_effect=[ConnectionResetError, 3])
     assert batch.get_rewards() == [3, 3]
+
+
+def test_a_tool_cannot_swallow_an_interrupt(start):
+    batch = start(act="import signal\n        try: signal.raise_signal(signal.SIGTERM)\n        except: return 'error'")
+    with interruptible(), pytest.raises(KeyboardInterrupt):
+        replies(batch, call("act", value=1))
+
+
+def test_a_base_exception_is_an_ordinary_failure(start):
+    batch = start(act="raise BaseException('timed out')", reward="self.act(1)")
+    assert "timed out" in replies(batch, call("act", value=1))[0]
+    with pytest.raises(RewardError, match="timed out"):
+        batch.get_rewards()
+
+
+def test_an_environment_that_moves_the_working_directory_closes_there(start, tmp_path, monkeypatch):
+    (tmp_path / "sandbox").mkdir()
+    closed_in_project = []
+
+    class Moving:
+        def reset(self, **_):
+            monkeypatch.chdir(tmp_path / "sandbox")
+
+        def close(self):
+            closed_in_project.append(tmp_path.samefile("."))
+
+    with pytest.raises(RewardError, match="working directory"):
+        start(Moving).reset()
+    assert closed_in_project[-2:] == [False, False]  # Loading the class has closed an instance too.
+    assert tmp_path.samefile(".")

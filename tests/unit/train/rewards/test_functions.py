@@ -278,3 +278,42 @@ def test_a_function_and_a_step_each_keep_their_settings_of_torch():
                 assert read_settings() == (True, True, torch.float32)
                 assert torch.get_num_threads() == 1
     assert seen == [(False, True, torch.float32), (False, False, torch.float64)]
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])
+@pytest.mark.parametrize("reaction", ["return [0, 0, 0]", "raise ValueError"])
+def test_a_bare_except_cannot_swallow_an_interrupt(score, request, name, reaction):
+    earlier = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background process ignores SIGINT.
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, earlier))
+    text = f"""
+        import signal
+        def f(**kwargs):
+            try:
+                signal.raise_signal(signal.{name})
+            except:
+                {reaction}
+    """
+    with interruptible(), pytest.raises(KeyboardInterrupt):
+        score(text)
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+@pytest.mark.parametrize("place", ["", "def f(**kwargs): ", "async def f(**kwargs): "])
+def test_a_base_exception_is_an_ordinary_failure(score, place):
+    with pytest.raises(RewardError, match=r"line 2.*TimedOut"):
+        score(f"class TimedOut(BaseException): pass\n{place}raise TimedOut")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "os.chdir('..')",
+        "def f(**kwargs): os.chdir('..'); return [1, 1, 1]",
+        "def f(**kwargs): os.mkdir('gone'); os.chdir('gone'); os.rmdir('../gone'); return [1, 1, 1]",
+    ],
+)
+def test_a_function_cannot_move_the_working_directory(score, tmp_path, monkeypatch, text):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(RewardError, match="working directory"):
+        score(f"import os\n{text}")
+    assert tmp_path.samefile(".")

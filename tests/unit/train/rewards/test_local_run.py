@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shlex
 import sys
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -151,3 +153,19 @@ def test_beta_is_a_keyword_and_its_reference_is_the_starting_adapter() -> None:
     assert read_corpus(spec, RunStore(load_settings().data_dir).read(spec.data.digest)).reference_adapter is not None
     with pytest.raises(ConfigError, match="beta"):
         sentinel_market.resume("second", steps=1, beta=0)
+
+
+def test_a_run_resumes_with_its_reward_file_at_another_path(sentinel: CommandLine) -> None:
+    write_function(4)
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=2)
+    write_function(99)
+    reward = f"{Path.cwd()}/r.py:f"
+    assert "unfinished run" in sentinel(*TUNE, "--reward", f"{reward} weight=2", "--out", "first", code=2).output
+    assert "resumes after step" in sentinel(*TUNE, "--reward", reward, "--out", "first", "--dry-run").output
+
+
+def test_a_full_disk_promises_no_checkpoint_that_was_not_saved(sentinel: CommandLine) -> None:
+    with mock.patch("sentinel_market.train.loop.LocalRun._save", side_effect=OSError(errno.ENOSPC, "full")):
+        output = sentinel(*TUNE, "--reward", "length", "--out", "first", code=2).output
+    assert "same command resumes" not in output
+    assert "No step could be saved" in output
