@@ -19,6 +19,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.engine.config.spec import (
+    MAX_SAVES,
     STRICT,
     ComputeClass,
     Digest,
@@ -206,6 +207,9 @@ class JobSpec(TrainSpec):
         problems = TrainSpec.find_contradictions(self)
         if self.parallelism.devices > 1:
             problems.append(f"devices is {self.parallelism.devices}; only a local run has several")
+        if self.num_saves > MAX_SAVES:
+            save_steps = self.training.save_steps
+            problems.append(f"save_steps is {save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
         portable, local_steps = self.portable, self.training.local_steps
         if self.training.has_local_steps and not self.is_swarm:
             problems.append(f"local_steps is {local_steps}; on a network, that needs --replicas 2 or more")

@@ -98,6 +98,8 @@ class LocalRun:
             self._trainer = DeviceTrainer(setup, plan.read_corpus(), blobs)
             if self._peers:
                 self._peers.join()
+            # A stopped run's result is still usable, so it stays until the model has loaded.
+            self._folder.delete_result()
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
@@ -242,7 +244,6 @@ class LocalRun:
         if training != self.spec.training:
             raise ConfigError(f"another process has trained in {self._folder.path} meanwhile; repeat the command")
         blobs = self._folder.read_blobs(self.spec, state.checkpoint)
-        self._folder.delete_result(state)
         self.metrics = state.metrics
         self.validation = state.validation
         self._saved_steps = state.steps

@@ -211,7 +211,7 @@ def _require_usable_chain(given: dict[str, Any], stored: ShareOptions | None) ->
 
 def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if "rpc" in given and "token" not in given:
-        raise ConfigError("--rpc needs the currency too; add --token ADDRESS, or --token test for play money")
+        raise ConfigError("--rpc needs the currency too; add --token ADDRESS, or --token test for test tokens")
     is_test_money = given.get("token", TEST_TOKEN) == TEST_TOKEN
     if "rpc" not in given and not is_test_money:
         raise ConfigError(f"--token {given['token']} needs its chain; add --rpc URL")

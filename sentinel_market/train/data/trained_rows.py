@@ -52,9 +52,12 @@ def import_trained(corpus_digests: Iterable[str], folder: Path) -> None:
         copy = folder / digest
         if _path(digest).exists() or not copy.is_file() or copy.stat().st_size > _MAX_IMPORTED_BYTES:
             continue
+        compressed = copy.read_bytes()
+        # Hashes hardly compress, so a file that expands further is a decompression bomb.
+        max_bytes = min((1 << 20) + 32 * len(compressed), _MAX_IMPORTED_BYTES)
         decompressor = zlib.decompressobj()
         with suppress(zlib.error):
-            entries = decompressor.decompress(copy.read_bytes(), _MAX_IMPORTED_BYTES)
+            entries = decompressor.decompress(compressed, max_bytes)
             if decompressor.eof and len(entries) % _ENTRY_BYTES == 0:
                 save_trained(digest, [entries])
 

@@ -83,7 +83,9 @@ def model_card(record: RunRecord) -> str:
     metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
     if model.is_on_hub:
         metadata.append(f"base_model: {json.dumps(model.name)}")
-    rows = _settings(record) | _outcomes(record) | record.provenance
+    rows = _settings(record) | _outcomes(record)
+    for title, text in record.provenance.items():
+        rows[_escape_markup(title)] = _escape_markup(text)
     card = _TEMPLATE.format(
         metadata="\n".join(metadata),
         name=record.spec.name,
@@ -139,7 +141,8 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["ids of the trained tokens"] = ", ".join(map(str, model.trainable_tokens))
     adapter = record.source.adapter
     if adapter:
-        rows["started from the adapter"] = Path(adapter).name if Path(adapter).is_absolute() else adapter
+        name = Path(adapter).name if Path(adapter).is_absolute() else adapter
+        rows["started from the adapter"] = _escape_markup(name)
     if spec.start.steps:
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {training.steps}"
@@ -164,8 +167,12 @@ def _settings(record: RunRecord) -> dict[str, object]:
 
 
 def _format_warning(warning: str) -> str:
-    """Return an untrusted warning as a Markdown paragraph, with its HTML, images and links escaped."""
-    return "**Warning.** " + re.sub(r"([\\<\[])", r"\\\1", warning)
+    return f"**Warning.** {_escape_markup(warning)}"
+
+
+def _escape_markup(text: str) -> str:
+    """Return untrusted text as one line of Markdown, with its HTML, images and links escaped."""
+    return re.sub(r"([\\<\[])", r"\\\1", escape_controls(text))
 
 
 def _as_code(text: str) -> str:

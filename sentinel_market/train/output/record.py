@@ -33,6 +33,7 @@ SAMPLES_FILE: Final = "samples.jsonl"
 _NOTABLE_MAJORITY: Final = 0.1
 # Marks the fields that older releases did not write. `verify` serializes a record again, and needs the same bytes.
 _OMIT_UNSET: Final = Field(exclude_if=operator.not_)
+_MAX_FILE_BYTES: Final = 1 << 30
 _Model = TypeVar("_Model", bound=BaseModel)
 
 
@@ -257,6 +258,8 @@ class RunRecord(BaseModel):
 
 def parse_result_file(path: Path, model: type[_Model]) -> _Model:
     """Parse an untrusted JSON file of a result. Raises ConfigError."""
+    if path.stat().st_size > _MAX_FILE_BYTES:
+        raise ConfigError(f"{path} is too large for a file of a result; get the folder again")
     try:
         return model.model_validate_json(path.read_bytes())
     except ValidationError as error:

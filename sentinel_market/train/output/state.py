@@ -211,9 +211,10 @@ class RunFolder:
             (written / name).replace(self.path / name)
         sync_directory(self.path)
 
-    def delete_result(self, state: RunState) -> None:
+    def delete_result(self) -> None:
         """Delete the result that the run wrote when it stopped. The checkpoints and the user's own files stay."""
-        if not state.result_names:
+        state = self.read_state()
+        if state is None or not state.result_names:
             return
         (self.path / RECORD_FILE).unlink(missing_ok=True)
         for path in list(self.path.iterdir()):

@@ -136,8 +136,9 @@ def resumed_training(state: RunState, run: PreparedRun) -> TrainingSection:
 
 def _choose_default_folder(run: PreparedRun) -> RunFolder:
     for folder in list_default_folders(run.request.name):
-        with suppress(ConfigError, OSError):  # The folder belongs to another run, or to another user.
-            if read_own_state(folder, run):
+        with suppress(OSError):  # The folder belongs to another user.
+            state = folder.read_state()  # A damaged state raises, because it may hold this run's progress.
+            if state and not _find_difference(state, run):
                 return folder
     return RunFolder(find_unused_folder(Path(run.request.name)))
 

@@ -250,7 +250,7 @@ class EnvironmentBatch:
         return self._run({episode: episode.get_reward for episode in self.episodes})
 
     def close(self, max_seconds: float = 60) -> None:
-        """Close each instance, once. The wait is bounded, because a tool may hang."""
+        """Close each instance, once. `max_seconds` bounds the wait for concurrent episodes, whose tools may hang."""
         if self._is_closed:
             return
         self._is_closed = True

@@ -38,6 +38,7 @@ from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.options import TrainOptions
+from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning import hyperparameters
@@ -412,6 +413,35 @@ def test_a_stopped_command_resumes_or_continues_to_the_same_bits(
     assert not find_changes(Path("model"))
     assert sorted(path.name[-1] for path in Path("model").glob("checkpoint-*")) == list("246")
     assert len({read_record(Path(name)).checkpoint for name in (whole["result"], "continued", "model")}) == 1
+
+
+def test_a_stopped_result_stays_until_the_model_has_loaded(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stop_in_step_4(sentinel, monkeypatch, "--out", "model")
+    monkeypatch.setattr(loop, "DeviceTrainer", Mock(side_effect=ConfigError("no memory")))
+    sentinel(*TUNE, "--out", "model", code=2)
+    assert not find_changes(Path("model"))
+
+
+def test_a_damaged_default_folder_is_not_skipped_in_silence() -> None:
+    abandon(plan(), steps=2)
+    Path("base-tuned/run-state/state.json").write_text("{")
+    with pytest.raises(ConfigError, match="run-state is damaged"):
+        plan()
+
+
+def test_a_strangers_record_is_bounded_and_adds_no_markup_to_the_card() -> None:
+    record = train(plan("model"), "model")
+    hostile = "<img src=x>\n# Title"
+    source = replace(record.source, adapter=hostile)
+    card = model_card(record.model_copy(update={"source": source, "provenance": {hostile: hostile}}))
+    assert " <img" not in card
+    assert "\n# Title" not in card
+
+    os.truncate("model/run.json", 2**30 + 1)
+    with pytest.raises(ConfigError, match="too large"):
+        read_record(Path("model"))
 
 
 def test_a_stopped_result_is_replaced_and_the_users_files_stay(
