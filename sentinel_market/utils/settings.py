@@ -278,7 +278,11 @@ def _describe_problems(error: ValidationError) -> list[str]:
 
 def host_of(url: str) -> str:
     """Return the host and port of a URL. Only they may be shown, because the rest may contain an API key."""
-    return re.split("[/?#]", url.split("://", 1)[-1], maxsplit=1)[0].rpartition("@")[2]
+    without_scheme = url.split("://", 1)[-1]
+    authority = re.split("[/?#]", without_scheme, maxsplit=1)[0]
+    if without_scheme.count("@") > authority.count("@"):  # The authority may end at a slash inside a password.
+        return "<hidden host>"
+    return authority.rpartition("@")[2]
 
 
 def is_loopback(hostname: str) -> bool:

@@ -111,8 +111,8 @@ def test_a_password_is_taken_as_it_is_also_when_hidden(password: str, monkeypatc
 
 
 @pytest.mark.parametrize("name", ["SENTINEL_RPC", "SENTINEL_COORDINATOR", "SENTINEL_PASWORD"])
-def test_an_error_is_one_line_without_secrets(name: str) -> None:
-    url = "wss://me:hunter2@node.example/hunter2"
+@pytest.mark.parametrize("url", ["wss://me:hunter2@node.example/hunter2", "wss://me:hunter2/hunter2@node.example"])
+def test_an_error_is_one_line_without_secrets(name: str, url: str) -> None:
     with pytest.raises(ConfigError, match=name) as caught:
         load_from({name: url, "SENTINEL_PASSWORD": "hunter2", "SENTINEL_PASSWORD_FILE": "file"})
     assert "hunter2" not in str(caught.value)
