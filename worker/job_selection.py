@@ -25,7 +25,10 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
 MAX_LOSSES: Final = 3
-"""From this many losses on, each loss makes a worker skip the job for an hour or more. See `worker.drops`."""
+"""After this many leases in a job have lost it money, a worker skips the job for an hour or more.
+
+Each further such lease has the same effect. See `worker.drops`.
+"""
 
 
 @dataclass(frozen=True)
@@ -77,7 +80,7 @@ class Opening:
 class Standstill:
     """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
-    A swarm below `JobSpec.min_replicas` counts as one replica with that many slots, as it does in `Opening`.
+    As in `Opening`, a swarm with too few workers to train counts as one replica with `JobSpec.min_replicas` slots.
 
     Attributes:
         number: The job's number.
@@ -97,7 +100,7 @@ class Standstill:
 def require_worthwhile(
     job: Job, spec: JobSpec, policy: JobPolicy, *, account: str, max_deposit: int, grace_period: int
 ) -> PayEstimate:
-    """Return the lowest price of a step for which this worker takes the job.
+    """Check that this worker could take the job, and return its reserve price and step time for the job.
 
     Args:
         max_deposit: The network's deposit, in base units. The contract also allows a higher one.
@@ -189,9 +192,11 @@ def find_standstill(
         is_spare = False
     elif replica is not None:
         is_spare = any(member not in holders for member in replica.members)
-    else:  # The places go to the workers on the roster, or before the first roster to the lowest slots.
+    elif len(plan.replicas) >= num_complete:
+        is_spare = True  # The workers on the roster already fill every complete replica.
+    else:  # The workers in the lowest slots fill the complete replicas.
         num_earlier = sum(holder.slot % stages == stage and holder < own.id for holder in holders)
-        is_spare = max(num_earlier, len(plan.replicas)) >= num_complete
+        is_spare = num_earlier >= num_complete
     missing = counts.count(num_complete) if is_spare else 0
     if replica is None:  # A worker on the roster finishes its round, however many others have left.
         missing = max(missing, min_replicas - len(holders))
@@ -242,8 +247,8 @@ def _is_queued(job: Job, full_verifiers: Collection[str]) -> bool:
 def seconds_until_price(job: Job, slot: int, price: int) -> int:
     """Return the seconds until a vacant slot's auction reaches a price, which must not exceed the highest price."""
     terms = job.terms
-    missing = price - job.slots[slot].price
-    if missing <= 0:
+    price_gap = price - job.slots[slot].price
+    if price_gap <= 0:
         return 0
     # The price rises linearly, and needs `auction_period` seconds from the opening price to the highest price.
-    return math.ceil(Fraction(missing * terms.auction_period, terms.highest_price - terms.opening_price))
+    return math.ceil(Fraction(price_gap * terms.auction_period, terms.highest_price - terms.opening_price))

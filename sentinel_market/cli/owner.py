@@ -1,7 +1,7 @@
 """The owner's commands under `sentinel network`: admit and remove verifiers, read reports, and transfer ownership.
 
-The owner's key is looked for in this home, and in the folder of its own network. A multisig has no key here, so
-`--dry-run` prints the transaction that it must propose.
+The commands look for the owner's key in this home, and in the folder of the network that this home hosts. A multisig
+has no key here, so `--dry-run` prints the transaction that the multisig must propose.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     """Permanently remove a verifier, as the network's owner.
 
     Its signatures become invalid immediately. Jobs left with too few verifiers end, and their budgets can be refunded.
-    Admit another first if a slash needs it: `sentinel network status` shows how many verifiers that takes.
+    `sentinel network status` shows how many verifiers a slash needs. If too few would remain, admit a new one first.
     """
     account = context.resolve_account(verifier)
     question = f"Remove {account} for good, and end the jobs that need it?"

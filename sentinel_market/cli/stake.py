@@ -37,8 +37,8 @@ def stake() -> None:
 def add(context: CommandContext, *, name: str, amount: str, limit: str | None, recipient: str | None) -> None:
     """Add stake and register the hot key. With an amount of 0, only register the key.
 
-    A stolen hot key can risk your stake up to the limit, which grows as you add stake unless you have set it below the
-    stake.
+    The limit is the most that a stolen hot key can put at risk. A limit that covers your whole stake grows as you add
+    more. A lower limit stays as you set it.
     """
     from sentinel_market.network.chain.staking import add_stake
     from sentinel_market.network.funds import require_can_receive

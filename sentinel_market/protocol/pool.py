@@ -27,7 +27,7 @@ MAX_ABOUT_LENGTH: Final = 4000
 BACKER_LIMITS: Final = (
     "You trust the organizer for the data, which backers see only after the posting. Data that is nearly free to "
     "compute passes every audit, and would pay the pledges to the organizer's own workers.",
-    "Whoever stakes the whole budget can block the run. You then get back what is unspent.",
+    "Whoever stakes an amount equal to the budget can block the run. You then get back what is unspent.",
     "You get credit and open weights, and no ownership or revenue.",
 )
 """What a backer is told before a pledge."""

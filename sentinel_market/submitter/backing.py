@@ -74,7 +74,7 @@ class PoolReview:
         for price in self.prices:
             table.append(f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}")
         notes = [
-            "The network's prices count only the computation, and an honest swarm pays two or three times that. "
+            "The network's prices count only the computation, and an honest swarm costs two or three times that. "
             f"The fees of {show_amount(acceptance_fees(pool.terms))} are never refunded once the job is accepted.",
             *BACKER_LIMITS,
             *(f"WARNING: {warning}" for warning in self.warnings),

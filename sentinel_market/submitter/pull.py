@@ -145,9 +145,10 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
     metrics = history.metrics_until(len(receipt.records))
     steps = receipt.records[-1].total_steps
     first_steps = next((record.total_steps for record in receipt.records if record.work), 0)
-    # If the coordinator has lost messages, the known steps may begin late or end early.
     # A swarm has metrics only for the last step of each round.
-    first = metrics.get(first_steps - 1 if receipt.spec.round_kind.merges_updates else 0, {})
+    first_logged_step = first_steps - 1 if receipt.spec.round_kind.merges_updates else 0
+    # If the coordinator has lost messages, the known steps may begin late or end early.
+    first = metrics.get(first_logged_step, {})
     last = metrics.get(steps - 1, {})
     return RunRecord(
         spec=receipt.spec.train_spec,
@@ -198,11 +199,12 @@ def _describe_classes(history: JobHistory, receipt: Receipt) -> str:
 def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_folder: Path) -> int | None:
     """Write the checkpoint with the best validation result, and return its steps.
 
-    Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
-    it written while the last checkpoint has no evaluation to compare with, unless the job has ended early.
+    Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it.
+    The last checkpoint must also have an evaluation to compare with, except in a job that has ended early.
     """
     has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
-    is_comparable = has_ended_early or last.validation_after in last.validation
+    is_last_evaluated = any(point.checkpoint == last.checkpoint for point in last.validation)
+    is_comparable = has_ended_early or is_last_evaluated
     best = find_best(last.validation)
     if best is None or not is_comparable:
         return None
@@ -245,7 +247,9 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[Blob]:
     source = CheckpointSource(history.coordinator, history.job.id, spec)
     checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
     # After a swarm's first step, its manifests also name the merged updates. Any job can start from such a manifest.
-    has_updates = record == 0 or (spec.round_kind.merges_updates and any(history.records[record - 1].cursors))
+    is_start = record == 0
+    has_trained = not is_start and any(history.records[record - 1].cursors)
+    has_updates = is_start or (spec.round_kind.merges_updates and has_trained)
     digests = []
     try:
         updates = source.read_manifest(checkpoint).updates if has_updates else ()

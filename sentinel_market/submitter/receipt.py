@@ -50,7 +50,7 @@ class Receipt(BaseModel):
         spec: The job file.
         verifiers: The accounts of the job's verifiers.
         threshold: The number of them that must sign a record.
-        allowed_workers: The only accounts that could read its data. It is empty if any worker could.
+        allowed_workers: The only accounts that could read the job's data. The list is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
         block_hashes: The hash of each record's block.
         links: The links that a swarm's verifiers have revealed. The draws follow from the links and the block hashes.
@@ -133,7 +133,8 @@ class Receipt(BaseModel):
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""
-        plan = plan_round(self.job_id, self.spec, None, self.job_id)
+        first_parent = self.job_id  # The first record has no parent record, so it names the job instead.
+        plan = plan_round(self.job_id, self.spec, None, first_parent)
         rounds = []
         for number, record in enumerate(self.records, start=1):
             rounds.append(RecordedRound(number, plan, record))

@@ -59,7 +59,7 @@ class LocalRun:
         show: Called with the progress after each local step, because `train` yields only between a swarm's rounds.
 
     Attributes:
-        metrics: The metrics of each step, by the number of steps before it. A swarm has those of each round, at the
+        metrics: The metrics of each step, by its zero-based index. A swarm has those of each round, at the
             round's last step.
 
     Raises:

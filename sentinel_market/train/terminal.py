@@ -66,7 +66,7 @@ class Terminal:
         total_steps = record.spec.start.steps + record.spec.training.steps
         self.print(f"The model after step {record.end.steps} of {total_steps} is in {folder}")
         if record.model.is_lora and not record.model.is_on_hub:
-            self.print_paragraph("adapter_config.json has the absolute path of the base model, which sharing reveals.")
+            self.print_paragraph("If you share adapter_config.json, it reveals the absolute path of the base model.")
         if record.has_best:
             self.print(
                 f"The best validation result came from an earlier checkpoint, which is in {folder / BEST_FOLDER}"

@@ -142,7 +142,8 @@ class PasswordSource:
             lines = decode_text(file.read_bytes()).splitlines()
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigError(
-                f"cannot read the password file {file}: {error}; name a readable text file, or none to be asked"
+                f"cannot read the password file {file}: {error}; "
+                "name a readable text file, or use no password file and type the password"
             ) from None
         if not lines or not lines[0]:
             raise ConfigError(f"the password file {file} is empty; its first line must be the password")

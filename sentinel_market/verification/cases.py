@@ -93,7 +93,7 @@ def collect_cases(messages: Iterable[Signed[Message]], slashes: Iterable[Slash],
             case_id = domain.report_digest(message.report)
             if is_signed_by(signed.signer, case_id, message.signature):
                 reports.setdefault(case_id, (message.report, message.signature))
-        elif isinstance(message, RulingMessage) and _has_its_countersignature(message, signed.signer):
+        elif isinstance(message, RulingMessage) and _is_countersigned_if_upheld(message, signed.signer):
             rulings[message.case].setdefault(message.verifier, message)
 
     slashes_by_case = {slash.case: slash for slash in slashes}
@@ -112,7 +112,7 @@ def collect_cases(messages: Iterable[Signed[Message]], slashes: Iterable[Slash],
     return cases
 
 
-def _has_its_countersignature(ruling: RulingMessage, signer: str) -> bool:
+def _is_countersigned_if_upheld(ruling: RulingMessage, signer: str) -> bool:
     return ruling.outcome != "upheld" or is_signed_by(signer, ruling.case, ruling.signature or "")
 
 

@@ -28,7 +28,7 @@ _OUTLIER_FACTOR = 8.0
 # The nats added to a loss before its logarithm, because the tiny losses of memorized examples differ by powers of ten.
 _LOSS_OFFSET = 1.0
 # These kinds of tensor have one number for each target or completion.
-_LISTS = ("losses", "rewards", "lengths")
+_SCALAR_KINDS = ("losses", "rewards", "lengths")
 MAX_ROWS = 1024
 _INITIAL_FENCE = 4.0
 _COHERENCE_TOKENS = 256
@@ -58,7 +58,7 @@ class TensorSummary:
     Attributes:
         rows: fp64, shape [at most 1024, width]. A row is a token, or a block of the gradient. A larger tensor gives
             every n-th row. Tokens that are all zero are left out, and the norms of outlier tokens are clipped.
-            For losses it holds all of them, shape [num_losses].
+            For losses, `rows` holds every loss, shape [num_losses].
         mean: fp64. It is the mean token, shape [width], or all `rows` of a gradient, flattened. It is empty for losses.
         quantiles: fp64, shape [9, 8]: the deciles of `rows` along 8 random directions. It is empty for losses.
         directions: The sampled tokens as unit vectors, after each channel is centred: fp64, shape [at most 1024,
@@ -111,8 +111,8 @@ class Metric:
             if the metric does not apply to this stage.
         kinds: The kinds of tensor to which the metric applies.
         uses_baseline: Whether `compute` reads the baseline. Such a metric skips the first tensor of a stream.
-        is_logarithm: Whether the EMA check takes the natural logarithm. Then thresholds follow a gradient that shrinks.
-            A metric that can be negative must set this to False.
+        is_logarithm: Whether the EMA check takes the natural logarithm. The thresholds are then relative, so they still
+            fit when a gradient shrinks during training. A metric that can be negative must set this to False.
         measures_size: Whether the metric is proportional to the tensor. A gradient then gets a far lower threshold.
         min_range: The smallest interquartile range that the thresholds assume, after the logarithm. A short window
             can be tighter than the next honest value.
@@ -212,7 +212,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     ),
     "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True, measures_size=True),
     "norm": Metric(_root_mean_square, measures_size=True),
-    "mean": Metric(_mean_loss, kinds=_LISTS),
+    "mean": Metric(_mean_loss, kinds=_SCALAR_KINDS),
     # A pretrained model's gradients have a cosine of only about 0.2. A full-width fence would accept a cosine of 0.
     "cosine": Metric(
         _cosine_with_received,
@@ -273,7 +273,7 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int, received: Tensor
         offset: A number that selects the rows of a large tensor. See `ema_check.run_ema_check`.
         received: See `TensorSummary`.
     """
-    if kind in _LISTS:
+    if kind in _SCALAR_KINDS:
         return TensorSummary(rows=tensor.double(), mean=torch.zeros(0), quantiles=torch.zeros(0))
 
     rows = sample_rows(tensor.flatten(end_dim=-2), offset).double()
@@ -282,7 +282,7 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int, received: Tensor
 
     is_token = rows.any(dim=1)  # The gradient of padding is zero.
     if not is_token.any():
-        is_token = ~is_token  # A tensor of zeros needs finite metrics too.
+        is_token = torch.ones_like(is_token)  # A tensor of zeros needs finite metrics too.
     tokens = _clip_outlier_tokens(rows[is_token])
     mean = tokens.mean(dim=0)
     # All batches share a large mean token. Without centring, the tensor of any other batch would resemble this one.

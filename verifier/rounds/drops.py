@@ -90,8 +90,8 @@ class DropCheck:
         droppable = find_droppable(members, job, self._clocks.witnessed)
         if not is_staffed:  # A worker that was asked to leave owes no further step.
             droppable -= self._state.snapshot.laggards
-        deadline = self._find_deadline(worker, tracker.awaited_message, has_left=job.is_closed or not is_staffed)
-        wait = Wait(worker=worker, message=tracker.awaited_message, deadline=deadline, can_blame=worker in droppable)
+        deadline = self._find_deadline(worker, tracker.progress_marker, has_left=job.is_closed or not is_staffed)
+        wait = Wait(worker=worker, message=tracker.progress_marker, deadline=deadline, can_blame=worker in droppable)
         if wait.is_overdue and not wait.can_blame:
             return None
         if is_staffed:

@@ -96,6 +96,10 @@ class StepSource:
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         """Return a message, or None if it has not arrived."""
+        return self.find_in_feed(expected)
+
+    def find_in_feed(self, expected: ExpectedMessage) -> SignedPart | None:
+        """Return a message straight from the feed, or None if the feed lacks it."""
         if expected.kind == "update":
             return self._find(UpdateMessage, expected.stage)
         return self._find(TensorMessage, expected.stage, (expected.kind, expected.microbatch))

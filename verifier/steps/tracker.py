@@ -55,7 +55,7 @@ class ReplicaTracker(ABC):
     """The steps of a replica that this verifier has accepted in a round.
 
     Args:
-        spec: The job in the class of the replica's workers. See `JobSpec.by_class`.
+        spec: The job's settings for the compute class of the replica's workers. See `JobSpec.by_class`.
         weights: The trained weights of each stage at the start of the round.
         inbox: A swarm's messages, which are on the disk. A single replica's messages come straight from the feed.
         weights_digests: See `StepCollector`.
@@ -71,7 +71,7 @@ class ReplicaTracker(ABC):
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
         awaits_submitter: Whether the next step lacks a shard or an answer, so that the round goes on without it.
-        reports_nan: Whether its worker says that its local steps have diverged, which counts as no update.
+        reports_nan: Whether the replica's worker has reported that the local steps diverged, and so has no update.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class ReplicaTracker(ABC):
         self.failure: Reason | None = None
         self.awaits_submitter = False
         self.reports_nan = False
-        # The values of `awaited_message` at which the incomplete step was last decoded, audited and computed here.
+        # The values of `progress_marker` at which the incomplete step was last decoded, audited and computed here.
         self._decoded_at: tuple[int, int] | None = None
         self._audited_at: tuple[int, int] | None = None
         self._tried_at: tuple[int, int] | None = None
@@ -128,7 +128,8 @@ class ReplicaTracker(ABC):
     @property
     def is_open(self) -> bool:
         """Whether a further step could be accepted in this round."""
-        if self._inbox and self.steps:  # A swarm's replica delivers one update, however few steps that has.
+        is_swarm = self._inbox is not None
+        if is_swarm and self.steps:  # A swarm's replica delivers one update, however few steps that has.
             return False
         is_stopped = self.fault is not None or self.failure is not None or self.awaits_submitter or self.reports_nan
         return self.steps < self.replica_plan.steps and not is_stopped
@@ -148,7 +149,7 @@ class ReplicaTracker(ABC):
     def has_posted_update(self) -> bool:
         """Whether the feed has the first stage's update of the next step."""
         # `Inbox.find` would miss an update that the inbox has not taken in yet.
-        return StepSource.find(self._source, ExpectedMessage(0, "update")) is not None
+        return self._source.find_in_feed(ExpectedMessage(0, "update")) is not None
 
     @property
     def has_false_question(self) -> bool:
@@ -156,14 +157,14 @@ class ReplicaTracker(ABC):
         return self.exchange in self._context.checker.false_questions
 
     @property
-    def awaited_message(self) -> tuple[int, int]:
+    def progress_marker(self) -> tuple[int, int]:
         """A value that changes with each message that arrives."""
         return self.cursor, len(self._missing)
 
     @property
     def has_tried_awaited_step(self) -> bool:
         """Whether `try_awaited_step` has found that the awaited worker could have sent its message."""
-        return self._tried_at == self.awaited_message
+        return self._tried_at == self.progress_marker
 
     def result(self) -> ReplicaResult:
         """Return the accepted steps, as input for the round record.
@@ -225,20 +226,20 @@ class ReplicaTracker(ABC):
 
     def decode_incomplete_step(self) -> StepStatus:
         """Refuse the step if a message so far is malformed. The sender is to blame, and not the stage that waits."""
-        if self._decoded_at == self.awaited_message:
+        if self._decoded_at == self.progress_marker:
             return StepStatus.INCOMPLETE
         status = self._collect()
-        self._decoded_at = self.awaited_message
+        self._decoded_at = self.progress_marker
         return status
 
     def audit_awaited_inputs(self) -> StepStatus:
         """Audit the tensors that the stages have sent so far. If a tensor is false, blame its sender for the step."""
-        if self._audited_at == self.awaited_message:
+        if self._audited_at == self.progress_marker:
             return StepStatus.INCOMPLETE
         if self._inbox and self._collect() is StepStatus.REFUSED:
             return StepStatus.REFUSED
         fault = self._context.checker.audit_tensors(self._step.tensors)
-        self._audited_at = self.awaited_message
+        self._audited_at = self.progress_marker
         return StepStatus.INCOMPLETE if fault is None else self._refuse(fault)
 
     def try_awaited_step(self) -> StepStatus:
@@ -265,7 +266,7 @@ class ReplicaTracker(ABC):
                 f"a step takes longer than the {allowed} s that the job allows, also at a verifier"
             )
             return StepStatus.FAILED
-        self._tried_at = self.awaited_message
+        self._tried_at = self.progress_marker
         return self.audit_awaited_inputs()
 
     def check_reported_failure(self, stage: int) -> StepStatus:

@@ -26,7 +26,8 @@ class ListingRepository:
         # Every machine renews its listing once a minute. Building the statement costs more than running it.
         insert = engine.build_insert(LISTINGS)
         new = insert.excluded
-        has_expired = LISTINGS.c.expires_at <= new.expires_at - LISTING_SECONDS
+        now = new.expires_at - LISTING_SECONDS
+        has_expired = LISTINGS.c.expires_at <= now
         listed_at = case((has_expired, new.expires_at), else_=LISTINGS.c.listed_at)
         changes = {"expires_at": new.expires_at, "text": new.text, "listed_at": listed_at}
         self._upsert = insert.on_conflict_do_update(index_elements=["account", "role"], set_=changes)

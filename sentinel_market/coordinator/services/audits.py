@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 RECENT_SECONDS: Final = 604_800
 """A job is counted until a week after its end, which is long before its feed is deleted."""
 _NEWEST_ROUNDS: Final = 100
-"""After its first turn, only this many of a job's rounds are searched for new ones."""
+"""The first count of a job reads all its rounds. Later counts read only this many of the newest rounds."""
 _PAUSE_FACTOR: Final = 9
 """After counting a job, the task pauses this many times as long. So counting takes about a tenth of the time."""
 _MAX_PAUSE_SECONDS: Final = 10
@@ -110,7 +110,7 @@ class AuditService:
         rounds = self._history.list_rounds(job.id, limit=_NEWEST_ROUNDS if known else None)
         if known in rounds:
             rounds = rounds[: rounds.index(known)]
-        elif known:  # A reorganization has replaced that round, or it is too far back. The next turn starts again.
+        elif known:  # A reorganization has replaced that round, or it is too far back. The next count starts again.
             del self.jobs[job.number]
             return
         for entry in reversed(rounds):

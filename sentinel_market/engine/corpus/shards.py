@@ -32,7 +32,7 @@ PARALLEL_DOWNLOADS: Final = 16
 """This many shards are downloaded at a time, because an update of local steps can read hundreds."""
 _CACHED_SHARDS: Final = 16
 _MAX_KEPT_SHARDS: Final = 32
-"""The corpus's own file keeps up to about this many shards' worth of rows. The loss check samples from them.
+"""About this many shards' worth of rows, at most, stay in the `Corpus` itself. The loss check samples from them.
 
 With only a few rows there, a cheat could harm the model on all other data and still pass that check.
 """

@@ -101,9 +101,10 @@ class StageModel(nn.Module, Stage):
         self._own_layers = stage_layers(section, stage, num_stages)
         self.transformer = self._build_transformer(precision)
         decode_on_use(self.transformer)
+        is_apple_gpu = torch.backends.mps.is_built() and self.device.type != "cpu"  # A Mac has no other kind of GPU.
         if portable:
             use_exact_products(self.transformer)
-        elif torch.backends.mps.is_built() and self.device.type != "cpu":
+        elif is_apple_gpu:
             split_head(self.transformer)
         use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
         run_experts_in_order(self.transformer)
@@ -156,7 +157,7 @@ class StageModel(nn.Module, Stage):
         return load_frozen(self.section, name, device=self.device, precision=precision)
 
     def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
-        """Return the activation: fp32, shape [B, T, D]. All three tensors are on the model's device.
+        """Return the activation: fp32, shape [B, T, D]. The inputs and the result are on the model's device.
 
         The activation of the last stage is the input of `compute_logits`.
 
@@ -170,9 +171,9 @@ class StageModel(nn.Module, Stage):
         # transformers keeps attention inside each document, which it finds where the positions restart at 0.
         positions = position_ids(starts=tokens < 0)
         outputs: list[Tensor] = []
-        # A stage begins and ends between two layers, whatever a family computes before its first and after its last.
-        # So one hook feeds `activation` into the skipped layer before the stage, and another captures the input of the
-        # skipped layer after it.
+        # A family may compute anything before its first layer and after its last layer, but stages must meet exactly
+        # between two layers. So one hook feeds `activation` into the skipped layer before the stage, and another
+        # captures the input of the skipped layer after the stage.
         with ExitStack() as hooks:
             if activation is not None:
                 layer_before = layers[self._own_layers.start - 1]
@@ -346,6 +347,7 @@ class StageModel(nn.Module, Stage):
         """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
         with self._arithmetic():
             is_forward_only = not self.is_last and microbatch.output_gradient is None
+            # Only a training pass has `num_targets`, and only its graph is worth keeping for a backward pass.
             if is_forward_only and num_targets is not None and self.max_kept:
                 return self._run_forward_and_keep(microbatch, config, num_targets)
             if microbatch.output_gradient is not None and self._pending:

@@ -123,6 +123,8 @@ class Pools(ContractClient):
         opened = self._reader.get_contract(self.NAME).events.PoolOpened
         block = pool.opened_block
         topic = f"{pool.number:064x}"
-        for event in self._reader.logs.fetch([opened], first_block=block, last_block=block, indexed=[topic]):
-            return event.args["jobFile"], event.args["proposal"]
-        raise self._reader.provider.reject_answer(f"it lacks the opening of pool {pool.number} in block {block}")
+        events = self._reader.logs.fetch([opened], first_block=block, last_block=block, indexed=[topic])
+        event = next(iter(events), None)
+        if event is None:
+            raise self._reader.provider.reject_answer(f"it lacks the opening of pool {pool.number} in block {block}")
+        return event.args["jobFile"], event.args["proposal"]

@@ -95,7 +95,7 @@ class ShareOptions(BaseModel):
     min_deposit: str = "0.01"
     fee_bps: int = 200
     grace_minutes: int = 180  # Twice the time in which a home link exchanges 8B weights, with a margin.
-    slashable_minutes: int = 5760  # A judge gets an eighth of it, in which it replays the longest update.
+    slashable_minutes: int = 5760  # A judge must replay the longest update within an eighth of this period.
     faucet_cap: str = "0.5"
     confirmations: int = 3
 
@@ -160,7 +160,7 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
         problem = error.errors()[0]
         flag = option_flag(str(problem["loc"][0]))
         raise ConfigError(f"{flag} {problem['input']!r} is not allowed; see `sentinel network up --help`") from None
-    options.parse_faucet_cap()
+    options.parse_faucet_cap()  # This call only validates: it raises ConfigError for a malformed amount.
     if options.store_url and not options.blobs:
         raise ConfigError(f"--store-url {options.store_url} needs S3; add --blobs s3://BUCKET/PREFIX")
     if stored is not None:
@@ -168,7 +168,7 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
     elif options.token != TEST_TOKEN and 0 < len(options.verifier) < options.min_verifiers:
         raise ConfigError(
             f"this network needs {options.min_verifiers} verifiers to slash while one is away, and --verifier names "
-            f"{len(options.verifier)}; name more, or none to run your own"
+            f"{len(options.verifier)}; name more verifiers, or omit --verifier to run your own"
         )
     return options
 

@@ -27,7 +27,7 @@ Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 SCRYPT_N: Final = 262_144
 SCRYPT_N_LIGHT: Final = 4_096
-_PASSWORD_FIX: Final = "set SENTINEL_PASSWORD or SENTINEL_PASSWORD_FILE to the right one, or unset both to be asked"
+_PASSWORD_FIX: Final = "set SENTINEL_PASSWORD or SENTINEL_PASSWORD_FILE to the right one, or unset both and type it"
 
 
 @dataclass(frozen=True)

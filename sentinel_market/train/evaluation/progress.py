@@ -87,7 +87,7 @@ def add_metrics(
     """Return the progress with the newest step's loss or reward, the tokens, the evaluations, and GRPO's warnings.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it, oldest first.
+        metrics: The metrics of each step, by its zero-based index in this run, oldest first.
         validation: The evaluations, oldest first.
     """
     before = spec.start.steps

@@ -32,7 +32,7 @@ def read_curves(
     """Return the known points of all curves, such as `train/grad_norm` and `eval/reward`.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it. Unknown names are ignored.
+        metrics: The metrics of each step, by its zero-based index in this run. Unknown names are ignored.
     """
     config = training_config(spec)
     names = _name_curves(spec)

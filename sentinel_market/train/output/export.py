@@ -110,7 +110,7 @@ def _run_converter(arguments: list[object]) -> None:
     error_class, _, message = reason.partition(": ")
     if error_class.endswith(PANIC_CLASS):  # The converter tokenizes a text of its own.
         raise make_tokenizer_error(message)
-    way_out = f"name {CONVERTER} of a llama.cpp that knows this model with --converter"
+    way_out = f"set --converter to the {CONVERTER} of a llama.cpp that knows this model"
     if reason.startswith("ModuleNotFoundError"):
         way_out = "run `pip install gguf sentencepiece`"
     raise ConfigError(f"llama.cpp's converter failed ({reason}); {way_out}")

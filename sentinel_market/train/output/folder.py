@@ -134,7 +134,7 @@ def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetr
     """Write the files of a result into a folder that has the blobs of its checkpoint.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by its zero-based index in this run.
         base_folder: The folder of the base model's tokenizer, from `prepare_base`.
     """
     record = record.model_copy(update={"warnings": list_result_warnings(record, metrics)})

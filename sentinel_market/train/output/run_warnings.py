@@ -40,7 +40,7 @@ def list_result_warnings(record: RunRecord, metrics: Mapping[int, StepMetrics]) 
     """Return a record's own warnings, followed by those about its steps, its validation and its sources.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by its zero-based index in this run.
     """
     warnings = list(record.warnings)
     if record.spec.training.sampling:
@@ -72,7 +72,7 @@ def warn_of_sampling(metrics: Mapping[int, StepMetrics], *, steps_before: int) -
     """Return the warnings about the steps of GRPO. Each names its first occurrence, so later steps never change it.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by its zero-based index in this run.
         steps_before: The steps of the runs that this run continues.
     """
     by_step = {steps_before + position + 1: metrics[position] for position in sorted(metrics)}

@@ -100,7 +100,7 @@ REJECTED_COLUMNS: Final = (
     *("non_preferred_output", "non_preferred_completion", "response_k"),
 )
 VERDICT_COLUMNS: Final = {"chosen": True, "accepted": True, "rejected": False}
-"""These columns usually hold answers. If a cell is a boolean instead, it must have this value or the row is dropped."""
+"""The boolean that keeps a row, for each column that usually holds an answer but may hold a boolean instead."""
 _MASKS: Final = ("completion_mask", "assistant_masks", "loss_mask")
 _MASKING_OPTIONS: Final = ("mask", "only_last", "train_on_inputs", "train_on_input", "roles_to_train")
 _COMMON_COMPANIONS: Final[Layout] = {
@@ -184,9 +184,10 @@ class ColumnMap:
         forms = "chosen=COLUMN,rejected=COLUMN" if pairs else "completion=COLUMN or messages=COLUMN or text=COLUMN"
         if prompts:
             forms = "completion=COLUMN or messages=COLUMN"
+        optional_keys = ", ".join(f"{name}=" for name in _MAPPABLE_COMPANIONS)
         usage = (
             f"--map {text} is not valid; write prompt=COLUMN,{forms}, "
-            f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed; --prompt joins several columns"
+            f"and add {optional_keys} or ignore= as needed; --prompt joins several columns"
         )
         main, companions, ignored = _sort_columns(_parse_map_items(text, usage))
         if pairs and completion:
@@ -215,7 +216,9 @@ class ColumnMap:
         consumed = set()
         for template in self.templates:
             consumed |= template.get_columns(row)
-        hidden = self.ignored | (consumed - self.main.keys() - self.companions.keys())
+        mapped_columns = self.main.keys() | self.companions.keys()
+        only_in_templates = consumed - mapped_columns
+        hidden = self.ignored | only_in_templates
         built: Row = {template.flag: template.fill(row) for template in self.templates}
         prompts = (cell for column, cell in row.items() if column.lower() in ("prompt", *CHAT_COLUMNS))
         if self.has_reset and all(map(is_empty, prompts)):
@@ -299,7 +302,8 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
 def propose_prompt(row: Row, layout: Layout, unseen: Sequence[str], *, answer: object) -> str:
     """Return the `--prompt` option that appends unseen context to the prompt of a layout.
 
-    If the row's `answer` is one digit or capital letter, and not itself a choice, the choices are labeled likewise.
+    If the row's `answer` is one digit or capital letter, and not itself a choice, it is taken for a choice's label.
+    The prompt then labels the choices 0, 1, 2 or A, B, C, and asks for only the label.
     """
     lines = []
     for name in ("prompt", "input"):
@@ -395,12 +399,12 @@ def _known_layout(row: Row) -> Layout:
 
     # A table may mix formats. Each row then fills the columns of its own format, and leaves the others empty.
     # A column `text` never stands in for a prompt with an empty completion: it is often the same example, formatted.
-    partly_filled = []
+    fallbacks = []
     for layout in present:
         is_filled = [not is_empty(row[column]) for column in layout]
         if all(is_filled) and "text" not in layout.values():
             return layout
         if any(is_filled):
-            partly_filled.append(layout)
-    candidates = partly_filled or present
+            fallbacks.append(layout)
+    candidates = fallbacks or present
     return candidates[0] if candidates else {}

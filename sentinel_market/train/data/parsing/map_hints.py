@@ -173,11 +173,11 @@ def _map(text: str) -> str:
 
 def _first_filled(row: Row, names: Iterable[str]) -> str:
     """Try `names` in order, and return the first column that holds text, a number or messages, or else ""."""
-    spelled = by_lower_name(row)
+    column_by_lower_name = by_lower_name(row)
     for name in names:
-        if name not in spelled:
+        if name not in column_by_lower_name:
             continue
-        cell = row[spelled[name]]
+        cell = row[column_by_lower_name[name]]
         if not is_empty(cell) and (isinstance(cell, str | int | float) or as_message_list(cell)):
-            return spelled[name]
+            return column_by_lower_name[name]
     return ""

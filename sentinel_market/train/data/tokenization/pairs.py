@@ -37,8 +37,12 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
     if not column_map.main.keys() <= row.keys():
         return {}
     # A chat that ends with an answer is not a prompt. In the data of ms-swift it is the chosen side.
-    spelled = by_lower_name(row)
-    answered = [name for name in CHAT_COLUMNS if name in spelled and last_role(row[spelled[name]]) == "assistant"]
+    column_by_lower_name = by_lower_name(row)
+    answered = [
+        name
+        for name in CHAT_COLUMNS
+        if name in column_by_lower_name and last_role(row[column_by_lower_name[name]]) == "assistant"
+    ]
     usual_names: dict[Field, Sequence[str]] = {
         "rejected": REJECTED_COLUMNS,
         "chosen": (*CHOSEN_COLUMNS, *answered, "response"),
@@ -46,7 +50,7 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
     }
     layout = dict(column_map.main)
     for meaning, names in usual_names.items():
-        present = [spelled[name] for name in names if name in spelled]
+        present = [column_by_lower_name[name] for name in names if name in column_by_lower_name]
         free = [column for column in present if column not in layout and column not in column_map.companions]
         if free and meaning not in layout.values():
             filled = [column for column in free if not is_empty(row[column])]

@@ -27,24 +27,28 @@ _REFERENCE_COLUMNS: Final = ("completion", "reference", "ground_truth", "answer"
 
 def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     """Return the used columns of a row, or nothing if it has no prompt."""
-    named = column_map.main | column_map.companions
-    mapped = {meaning: column for column, meaning in column_map.main.items()}
-    spelled = {name: column for name, column in by_lower_name(row).items() if column not in named}
+    explicit_columns = column_map.main | column_map.companions
+    column_by_meaning = {meaning: column for column, meaning in column_map.main.items()}
+    column_by_lower_name = {
+        name: column for name, column in by_lower_name(row).items() if column not in explicit_columns
+    }
 
     def find(names: tuple[str, ...]) -> str:
         """Return the first of these columns that is filled, or ""."""
         for name in names:
-            if name in spelled and not is_empty(row[spelled[name]]):
-                return spelled[name]
+            if name in column_by_lower_name and not is_empty(row[column_by_lower_name[name]]):
+                return column_by_lower_name[name]
         return ""
 
-    prompt = mapped.get("prompt") or mapped.get("messages") or find(PROMPT_COLUMNS)
-    is_chat = "messages" in mapped or (prompt.lower() in CHAT_COLUMNS and as_message_list(row.get(prompt)))
+    prompt = column_by_meaning.get("prompt") or column_by_meaning.get("messages") or find(PROMPT_COLUMNS)
+    is_chat = "messages" in column_by_meaning or (prompt.lower() in CHAT_COLUMNS and as_message_list(row.get(prompt)))
     main: Layout = {prompt: "messages" if is_chat else "prompt"}
-    reference = mapped.get("completion") or find(_REFERENCE_COLUMNS)
+    reference = column_by_meaning.get("completion") or find(_REFERENCE_COLUMNS)
     if reference:
         main[reference] = "completion"
-    if not main.keys() <= row.keys():
+    has_prompt = prompt in row
+    lacks_reference = bool(reference) and reference not in row
+    if not has_prompt or lacks_reference:
         return {}
     unread = {"reasoning"}
     if column_map.has_code:  # A column such as `label` is then an input of the reward function.
@@ -56,7 +60,9 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     if column_map.environment:  # An environment has its own tools, and the model may have to fetch the context.
         unread |= {"context", "tools"}
     layout = column_map.with_companions(main, row)
-    return {column: meaning for column, meaning in layout.items() if meaning not in unread or column in named}
+    return {
+        column: meaning for column, meaning in layout.items() if meaning not in unread or column in explicit_columns
+    }
 
 
 def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment | None) -> EncodedExample:
@@ -83,9 +89,11 @@ def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment 
     prompt_hashes: tuple[bytes, ...] = (hash_prefixes(chat.messages)[-1],)
     if environment and environment.factory:
         prompt_hashes = ()  # `reset` makes the task from all columns, so equal prompts may be different tasks.
+    is_end_token = np.zeros(len(ids), dtype=bool)
+    is_end_token[-1] = True
     document = Document(
         ids,
-        learned=np.arange(len(ids)) == len(ids) - 1,
+        learned=is_end_token,
         is_chat=True,
         system=first.content if first.role == "system" else "",
         template_kwargs=chat.template_kwargs,
