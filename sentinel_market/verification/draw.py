@@ -1,13 +1,12 @@
 """The audit draw: a random selection of steps to replay.
 
-**With a single replica,** `is_drawn` selects the steps to audit before the round is recorded. A verifier draws each
-step of a slot independently, with a secret. A worker can tell the past draws from the verifier's timing. So whatever
-was drawn, `verifier.rounds.solo` audits one more uniformly chosen step before the record. A false step voids the round.
-So a worker that skips k of a round's n steps is caught with a probability of at least k / n, and can expect pay for at
-most n - k steps.
+**A single replica** is drawn before its record, by `is_drawn`. A verifier draws each step of a slot independently, with
+a secret. A worker can tell the past draws from the verifier's timing. So whatever was drawn, `verifier.rounds.solo`
+audits one more uniformly chosen step before the record. A false step voids the round. So a worker that skips k of a
+round's n steps is caught with a probability of at least k / n, and can expect pay for at most n - k steps.
 
-**In a swarm,** `list_draws` selects the updates to audit after the round is recorded. Those updates are already paid,
-so only the slash deters a worker from skipping steps. Two values decide a verifier's draws of record n:
+**A swarm** is drawn after its record, by `list_draws`, and the slash makes skipping a loss. Two values decide a
+verifier's draws of record n:
 
 1. Link n of the verifier's `HashChain` for this job. No worker knows the link before the record is confirmed.
 2. The hash of the record's block. An honest verifier commits to its chain before that hash exists.
@@ -30,10 +29,7 @@ from sentinel_market.utils.blobs import digest_blob
 
 _MIN_SECRET_BYTES: Final = 16
 _MIN_STATED_SHARE: Final = Fraction(1, 4)
-"""The draw assumes that a round's workers have taken at least this share of their allowed local steps.
-
-In a usual round, they take about half.
-"""
+"""A round is drawn as if it had at least this share of its workers' possible steps. A usual round has about half."""
 _SPARE_LINKS: Final = 1024
 """A hash chain has a link for each step of its job, and this many more for records that pay no step."""
 _MAX_LINKS: Final = 2**18
@@ -112,9 +108,8 @@ def list_draws(
     `protocol.rounds.audit_rate` is that probability for an update with all its local steps.
     With `--audit all` every update is drawn, and the audits come before the record.
 
-    An update moves the model by its share of the round's steps, so cheats could claim very few steps to avoid audits
-    and still move the model. Therefore, if the workers claim under a quarter of their allowed local steps, each n is
-    scaled up until the total reaches that quarter.
+    An update moves the model by its share of the round, however few steps the round has. So if a round states under a
+    quarter of its workers' possible steps, each n is scaled up until the round has that quarter.
 
     Args:
         block_hash: The hash of the block that holds the record, from `Market.iter_record_blocks`.
@@ -126,18 +121,13 @@ def list_draws(
         return list(record.work)
     stated_steps = sum(work.steps for work in record.work)
     # A record does not show its workers' classes, so each worker of a mixed job counts with the portable class.
-    slowest_class_spec = spec.by_class[-1]
-    num_workers = sum(worker != GAP for worker in roster)
-    possible_steps = num_workers * slowest_class_spec.training.local_steps
+    possible_steps = sum(worker != GAP for worker in roster) * spec.by_class[-1].training.local_steps
     counted_steps = max(Fraction(stated_steps), _MIN_STATED_SHARE * possible_steps)
     draws_per_job = spec.verification.num_audits * spec.parallelism.replicas
     drawn = []
     for work in record.work:
         seed = f"{link}/{block_hash}/{record.parent}/{verifier}/{work.slot}"
         ticket = 0 if link is None else int(digest_blob(seed.encode()), 16) % spec.training.steps
-        # Tickets are uniform, so the update is drawn with the probability `num_drawn_tickets / training.steps`.
-        share_of_round = Fraction(work.steps, stated_steps) if stated_steps else Fraction(0)
-        num_drawn_tickets = share_of_round * counted_steps * draws_per_job
-        if ticket < num_drawn_tickets:
+        if ticket * stated_steps < work.steps * counted_steps * draws_per_job:
             drawn.append(work)
     return drawn

@@ -46,7 +46,7 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     reference = column_by_meaning.get("completion") or find(_REFERENCE_COLUMNS)
     if reference:
         main[reference] = "completion"
-    has_prompt = prompt in row
+    has_prompt = bool(prompt) and prompt in row  # pandas writes its index as a column without a name.
     lacks_reference = bool(reference) and reference not in row
     if not has_prompt or lacks_reference:
         return {}

@@ -226,3 +226,9 @@ def test_the_advice_labels_the_right_choice_with_the_reference(choices: Any, ans
 def test_choices_get_no_labels_if_the_reference_is_one_of_them(answer: str) -> None:
     text, _ = follow_advice([{"question": "q", "choices": ["9", "3", "11"], "answer": answer}])
     assert "q\n9\n3\n11<|im_end|>" in text
+
+
+def test_an_unnamed_index_column_is_no_prompt() -> None:
+    rows = [{"": str(index), "puzzle": f"Double {index}.", "answer": str(2 * index)} for index in range(6)]
+    with pytest.raises(ConfigError, match="puzzle"):
+        prepare_prompts(rows, EXACT)
