@@ -61,7 +61,7 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token:
         (TURING_MEMBERS, {}, TURING),
         ([*TURING_MEMBERS, GPU_VERIFIER, GPU_WORKER], {"precision": "bf16"}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
-        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "audit": "all"}, PORTABLE),
+        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "local_steps": 1, "audit": "all"}, PORTABLE),
         ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
         ([OTHER_VERIFIER, VERIFIER, WORKER], {}, CPU),
         ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),

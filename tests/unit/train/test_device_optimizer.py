@@ -246,7 +246,7 @@ def test_all_weights_stay_within_the_planned_memory(
     planned = plan(base, tmp_path, rows, batch_size=batch_size, bits=bits, **options)
     assert planned.memory.device_optimizer
 
-    def make_state(stage: Any, **_: int) -> Checkpoint:
+    def make_state(stage: Any, seed: int, **_: int) -> Checkpoint:
         untouched = torch.empty(stage.size)  # Its pages take none of this machine's memory.
         return Checkpoint(weights=untouched, first_moment=untouched, second_moment=untouched, step=0)
 
