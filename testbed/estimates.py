@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Final
 from unittest.mock import patch
 
@@ -11,9 +11,11 @@ from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning import local
-from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
+from sentinel_market.train.planning.hyperparameters import choose_optimizer
+from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from testbed.machines import MACHINES
 
@@ -45,8 +47,11 @@ def hourly_rate(card: Machine) -> float:
 
 def estimate_rent(request: JobRequest, card: Machine = MACHINES["24gb"]) -> Estimate:
     """Return the plan of a local run on the same model and data, with one replica, native kernels and no verifier."""
-    options = replace(request.options, replicas=1, compute_class=None)
-    run = PreparedRun(request=replace(request, options=options), source=RunSources(), data=b"")
+    optimizer = choose_optimizer(request.model, request.options)  # Both sides train with the same optimizer.
+    values = {item.name: getattr(request.options, item.name) for item in fields(TrainOptions) if item.init}
+    options = replace(TrainOptions(**values), optimizer=optimizer, replicas=1, compute_class=None)
+    train_request: TrainRequest = request
+    run = PreparedRun(request=replace(train_request, options=options), source=RunSources(), data=b"")
     with (
         patch.object(local, "local_devices", return_value=("cuda",)),
         patch.object(local, "_choose_class", return_value=_NATIVE),

@@ -25,7 +25,10 @@ from sentinel_market.utils.version import NUMERICS_VERSION
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ["0.28.0"]
-PINS = {12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"}}
+PINS = {
+    12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
+    13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
+}
 """The pins of each numerics version. Add an entry, and never edit one."""
 
 

@@ -424,6 +424,12 @@ def test_a_stopped_result_stays_until_the_model_has_loaded(
     assert not find_changes(Path("model"))
 
 
+def test_a_continued_run_keeps_its_beta() -> None:
+    pairs = [{"prompt": f"{number}+1?", "chosen": str(number + 1), "rejected": "No."} for number in range(24)]
+    sentinel_market.tune("base", pairs, objective="dpo", beta=0.3, steps=1, max_tokens=1, out="model")
+    assert sentinel_market.resume("model", steps=1, dry_run=True).spec.training.beta == 0.3
+
+
 def test_a_damaged_default_folder_is_not_skipped_in_silence() -> None:
     abandon(plan(), steps=2)
     Path("base-tuned/run-state/state.json").write_text("{")
