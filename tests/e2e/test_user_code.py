@@ -34,7 +34,7 @@ from tests.unit.submitter.support import write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 
-CODE = Path(agents.__file__).with_name("user_code.py")
+CODE = Path(__file__).parents[1] / "support" / "user_code.py"
 SOURCE_MARKER = "only-in-the-source-5f1c"
 COLUMN_MARKER = "only-in-a-column-93ab"
 PROMPT_MARKER = "A public game"

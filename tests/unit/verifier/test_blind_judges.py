@@ -108,7 +108,7 @@ def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.M
     )
     job.train()
     if not has_gradient:  # Equal rewards give zero advantages.
-        monkeypatch.setattr("sentinel_market.engine.steps.episodes.read_completion", read_as_eight)
+        monkeypatch.setattr("sentinel_market.train.rewards.responder.read_completion", read_as_eight)
     job.train(lies={0: ("probabilities", scale(0.99))})
 
     assert read_false_step(job).update.gradient.is_zero() != has_gradient
