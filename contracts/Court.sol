@@ -10,8 +10,9 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 
 /// @title Court
 /// @notice Slashes a worker on the report of one of the job's verifiers, which other verifiers have countersigned.
-/// @dev A slash takes half of the slot's stake. The signers share a fifth of that, and the rest is burnt.
+/// @dev A slash takes half of what the job has reserved. The signers share a fifth of that, and the rest is burnt.
 /// Deploying the court deploys the registry, the market and the vault too. Nobody can replace any of them afterwards.
+/// The addresses of the market's libraries are part of the court's creation code, so they are deployed first.
 contract Court is EIP712 {
     struct Report {
         bytes32 job;

@@ -3,7 +3,6 @@ pragma solidity ^0.8.28;
 
 import {IERC20} from "@openzeppelin/contracts/token/ERC20/IERC20.sol";
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
-import {LowLevelCall} from "@openzeppelin/contracts/utils/LowLevelCall.sol";
 import {Terms} from "./libraries/JobTerms.sol";
 import {Market} from "./Market.sol";
 import {StakeVault} from "./StakeVault.sol";
@@ -48,9 +47,12 @@ contract PoolAccount {
 
     /// @notice Brings back the unspent budget of a job. Reverts unless the job has ended.
     /// @dev Anybody may have called `refundJob` already, and the organizer may have called `withdraw`.
-    function collect(bytes32 job) external onlyPools {
-        try _market.refundJob(job) {} catch (bytes memory reason) {
-            if (bytes4(reason) != Market.AlreadyRefunded.selector) LowLevelCall.bubbleRevert(reason);
+    /// @return isFinal Whether the job has no held or frozen pay, so that nothing more can come back.
+    function collect(bytes32 job) external onlyPools returns (bool isFinal) {
+        (, , isFinal) = _market.getProgress(job);
+        if (!isFinal) {
+            _market.refundJob(job);
+            (, , isFinal) = _market.getProgress(job);
         }
         (StakeVault.Account memory account, ) = _vault.getAccount(address(this));
         if (account.balance != 0) _vault.withdraw(address(this));

@@ -4,6 +4,7 @@ pragma solidity ^0.8.28;
 import {IERC20} from "@openzeppelin/contracts/token/ERC20/IERC20.sol";
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
 import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
+import {SafeCast} from "@openzeppelin/contracts/utils/math/SafeCast.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
 import {EnumerableSet} from "@openzeppelin/contracts/utils/structs/EnumerableSet.sol";
 import {IMarketViews} from "./interfaces/IMarketViews.sol";
@@ -19,10 +20,12 @@ import {PoolAccount} from "./PoolAccount.sol";
 /// 3. The organizer calls `postJob` on the full pool, and again after a rejection, until a day after the closing time.
 /// 4. The organizer can close the job at the market. Anybody can close a stalled job with `checkStall`.
 /// 5. After the job, or if none was posted in time, `refund` returns each backer's share of what is left.
+///    While the job has held or frozen pay, that is an advance, and the backer can call `refund` again.
 /// Amounts are in the token's base units, and times are in seconds.
 contract Pools is ReentrancyGuardTransient {
     using EnumerableSet for EnumerableSet.AddressSet;
     using JobTerms for Terms;
+    using SafeCast for uint256;
     using SafeERC20 for IERC20;
 
     struct Pool {
@@ -35,14 +38,16 @@ contract Pools is ReentrancyGuardTransient {
         uint128 target;
         uint128 minPledge;
         uint128 pledged; // Once this is the target, the pool is full, and stays full.
-        uint128 settled; // The pledges of a full pool whose shares were refunded.
+        uint128 settled; // The pledges of a full pool whose final shares were refunded.
+        uint128 advanced; // What the backers of the other pledges have got so far.
         bytes32 job; // The newest job that was posted, or 0.
     }
 
     struct Pledge {
         address backer;
-        bool settled; // Whether the backer has got its share of a full pool. It still counts as a backer.
+        bool settled; // Whether the backer has got its final share of a full pool. It still counts as a backer.
         uint128 amount;
+        uint128 refunded; // What the backer has got from a full pool so far.
     }
 
     uint40 private constant POSTING_PERIOD = 1 days;
@@ -150,7 +155,8 @@ contract Pools is ReentrancyGuardTransient {
         if (msg.sender != pool.organizer) revert NotOrganizer(pool.organizer);
         if (pool.pledged != pool.target) revert PoolIsNotFull(pool.target - pool.pledged);
         if (block.timestamp >= _postingEndsAt(pool)) revert PostingIsOver(_postingEndsAt(pool));
-        if (!_isUnused(pool, _collect(pool))) revert PoolIsSpent();
+        (uint256 balance, ) = _collect(pool);
+        if (!_isUnused(pool, balance)) revert PoolIsSpent();
 
         pool.notedAt = 0;
         // The earlier job's id is the salt, so that a second posting within the same second gets another id.
@@ -165,7 +171,7 @@ contract Pools is ReentrancyGuardTransient {
         Pool storage pool = _requirePool(number);
         bool hasNote = pool.notedAt != 0;
         if (hasNote && block.timestamp < pool.notedAt + STALL_PERIOD) revert NoteIsRecent(pool.notedAt + STALL_PERIOD);
-        uint32 steps = _getJob(pool).recordedSteps;
+        (, uint32 steps, ) = market.getProgress(pool.job);
         if (hasNote && (steps - pool.notedSteps) * STALL_DIVISOR < _terms[number].steps) {
             pool.account.closeJob(pool.job);
         } else {
@@ -187,12 +193,7 @@ contract Pools is ReentrancyGuardTransient {
             delete _pledges[number][msg.sender];
             _backers[number].remove(msg.sender);
         } else {
-            uint256 balance = _collect(pool);
-            uint40 until = _postingEndsAt(pool);
-            if (block.timestamp < until && _isUnused(pool, balance)) revert PledgesAwaitPosting(until);
-            amount = Math.mulDiv(balance, own.amount, pool.target - pool.settled);
-            pool.settled += own.amount;
-            _pledges[number][msg.sender].settled = true;
+            amount = _bookShare(pool, _pledges[number][msg.sender]);
         }
         emit PledgeRefunded(number, msg.sender, amount);
         if (amount != 0) pool.account.pay(msg.sender, amount);
@@ -217,10 +218,31 @@ contract Pools is ReentrancyGuardTransient {
         }
     }
 
-    /// @dev Brings back what the pool's job has left, and returns the pool's balance. Reverts while that job runs.
-    function _collect(Pool storage pool) private returns (uint256) {
-        if (pool.job != 0) pool.account.collect(pool.job);
-        return _token.balanceOf(address(pool.account));
+    /// @dev Books and returns what a full pool owes to a backer now. The shares are taken as if all advances were
+    /// still in the pool, so an early refund changes nobody's total.
+    function _bookShare(Pool storage pool, Pledge storage own) private returns (uint128 amount) {
+        (uint256 balance, bool isFinal) = _collect(pool);
+        uint40 until = _postingEndsAt(pool);
+        if (block.timestamp < until && _isUnused(pool, balance)) revert PledgesAwaitPosting(until);
+        uint128 share = Math.mulDiv(balance + pool.advanced, own.amount, pool.target - pool.settled).toUint128();
+        amount = share - own.refunded;
+        if (isFinal) {
+            pool.advanced -= own.refunded;
+            pool.settled += own.amount;
+            own.settled = true;
+        } else {
+            if (amount == 0) revert NothingToRefund();
+            pool.advanced += amount;
+        }
+        own.refunded = share;
+    }
+
+    /// @dev Brings back what the pool's job has left. Reverts while that job runs.
+    /// @return balance The pool's balance.
+    /// @return isFinal Whether nothing more can come back.
+    function _collect(Pool storage pool) private returns (uint256 balance, bool isFinal) {
+        isFinal = pool.job == 0 || pool.account.collect(pool.job);
+        balance = _token.balanceOf(address(pool.account));
     }
 
     /// @dev Refuses a pool whose job the market would refuse, or that is reserved for some workers.
@@ -240,14 +262,12 @@ contract Pools is ReentrancyGuardTransient {
     }
 
     /// @dev Whether a full pool has all its pledges, and no job of it was accepted. The balance alone does not tell,
-    /// because a donation can replace what a job has spent. The job is read last, since that costs the most gas.
+    /// because a donation can replace what a job has spent.
     function _isUnused(Pool storage pool, uint256 balance) private view returns (bool) {
         if (pool.settled != 0 || balance < pool.target) return false;
-        return pool.job == 0 || _getJob(pool).rounds == 0;
-    }
-
-    function _getJob(Pool storage pool) private view returns (Market.Job memory) {
-        return IMarketViews(address(market)).getJob(pool.job);
+        if (pool.job == 0) return true;
+        (uint32 rounds, , ) = market.getProgress(pool.job);
+        return rounds == 0;
     }
 
     function _postingEndsAt(Pool storage pool) private view returns (uint40) {

@@ -18,7 +18,7 @@ contract StakeVault is ReentrancyGuardTransient {
         bool opened; // See `openAccount`.
         uint40 bannedAt; // The time of the account's first slash, or 0.
         uint40 unbondingEndsAt;
-        uint128 stake; // All bonded stake. The slots that the account holds reserve a part of it.
+        uint128 stake; // All bonded stake. The account's jobs reserve a part of it.
         uint128 unbonding; // It can be withdrawn from `unbondingEndsAt` on, and be slashed while it is here.
         address hotKey; // A key on a running machine that acts for the account, but cannot redirect its money.
         uint128 hotKeyLimit; // The hot key cannot raise the reserved stake above this.
@@ -32,7 +32,7 @@ contract StakeVault is ReentrancyGuardTransient {
 
     /// @notice What remains of the budgets of all jobs. Slashed stake passes through it within one transaction.
     uint128 public escrow;
-    /// @notice Slashed stake and burnt deposits. They belong to nobody, and stay in the vault for ever.
+    /// @notice Slashed stake, burnt deposits and burnt pay. They belong to nobody, and stay in the vault for ever.
     uint128 public burnt;
 
     mapping(address account => Account) private _accounts;
@@ -74,7 +74,7 @@ contract StakeVault is ReentrancyGuardTransient {
         _pullTokens(msg.sender, amount);
     }
 
-    /// @notice Starts to unbond stake that no slot reserves. It waits until no past lease can be slashed.
+    /// @notice Starts to unbond stake that no job reserves. It waits until no past lease can be slashed.
     /// @dev Stake that is still unbonding waits again with it. Stake whose wait is over moves to the balance.
     function unbond(address account, uint128 amount) external {
         requireActsFor(account, msg.sender);
@@ -162,7 +162,7 @@ contract StakeVault is ReentrancyGuardTransient {
         emit Banned(account);
     }
 
-    /// @notice Returns an account, and the stake that its slots reserve. An unknown account is all zero.
+    /// @notice Returns an account, and the stake that its jobs reserve. An unknown account is all zero.
     /// @dev After a loss, the reserved stake can exceed the stake.
     function getAccount(address account) external view returns (Account memory stored, uint128 reservedStake) {
         return (_accounts[account], IReservations(market).reservedStake(account));

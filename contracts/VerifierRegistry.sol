@@ -8,7 +8,7 @@ import {StakeVault} from "./StakeVault.sol";
 
 /// @title VerifierRegistry
 /// @notice Lists the verifiers that the network trusts, and counts their signatures.
-/// @dev The owner admits and removes verifiers, and has no other power.
+/// @dev The owner admits and removes verifiers. Its only other power is `Market.resolveSample`.
 contract VerifierRegistry is Ownable2Step {
     using EnumerableSet for EnumerableSet.AddressSet;
 

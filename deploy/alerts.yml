@@ -23,6 +23,14 @@ groups:
         annotations:
           summary: A verifier has not proven the audits that it owes. See `sentinel network reports`.
 
+      # A judge has an eighth of the slashable period for a replay. With a real token's defaults, that is 12 hours.
+      - alert: SentinelReportUnruled
+        expr: max(sentinel_unruled_reports) > 0
+        for: 12h
+        labels: {severity: warning}
+        annotations:
+          summary: A report has no ruling, so its worker is not slashed. See `sentinel network reports`.
+
       - alert: SentinelDiskLow
         expr: sentinel_disk_free_bytes < 5e9
         for: 5m

@@ -79,6 +79,19 @@ tests:
               summary: A verifier has not proven the audits that it owes. See `sentinel network reports`.
       - {alertname: SentinelAuditsOverdue, eval_time: 11m}
 
+  - name: a report that is ruled on after two hours, and one that never is
+    interval: 1m
+    input_series:
+      - {series: 'sentinel_unruled_reports', values: 1x120 0x60 1x800}
+    alert_rule_test:
+      - {alertname: SentinelReportUnruled, eval_time: 13h}
+      - alertname: SentinelReportUnruled
+        eval_time: 16h
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A report has no ruling, so its worker is not slashed. See `sentinel network reports`.
+
   - name: a disk that fills
     interval: 1m
     input_series:

@@ -26,7 +26,7 @@ try {
 
   await page.getByRole("link", { name: "Case " }).first().click();
   await page.mouse.move(0, 0); // A chart shows the values under the pointer.
-  await saveDownTo(card("Settlement"), "page-case.png");
+  await saveDownTo(card("Slash"), "page-case.png");
   await card("Audit").screenshot({ path: "page-ema.png" });
 } finally {
   await browser.close();

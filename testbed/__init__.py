@@ -3,6 +3,7 @@
 - Tiny models and their data: `models`, `workloads`, `corpus`, `prompts`, `agents`, `thinking` and `tool_templates`.
 - Training in one process: `pipeline`, `rounds`, `honest` and `arithmetic`.
 - A real verifier with scripted workers: `scripted_job`, on the chain and the coordinator of `in_memory`.
+- Several such jobs under random attacks and failures: `simulation`, with the `toy_model`.
 - A real chain and real programs in threads: `localnet`, `local_chain`, `minter`, `coordinator`, `market`,
   `jobs_on_chain`, `small_job` and `threads`.
 - Real processes: `network`, `forking`, `preload`, `servers` and `ports`.

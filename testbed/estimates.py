@@ -34,9 +34,9 @@ class Estimate:
 
 
 def estimate_job(request: JobRequest, plan: JobPlan) -> Estimate:
-    """Return the quote at its opening price, with the verifier and all fees."""
+    """Return the quote, with the verifier and all fees."""
     terms = plan_terms(plan, request.options, request.market)
-    price = total_cost(terms, terms.opening_price, request.market.fee_bps)
+    price = total_cost(terms, terms.price, request.market.fee_bps)
     return Estimate(plan.seconds / 3600, price / 10**TEST_CURRENCY.decimals)
 
 

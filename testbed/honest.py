@@ -10,6 +10,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import train_pipeline_step
 from sentinel_market.protocol.job import JobSpec
@@ -25,10 +26,16 @@ def train_on_records(
     records: Sequence[RoundRecord],
     stages: Sequence[Stage],
     make_responder: MakeResponder = EnvironmentResponder,
+    *,
+    start: Sequence[Checkpoint] = (),
+    checks_loss: bool = True,
 ) -> list[Checkpoint]:
     """Return the state of each stage that honest workers reach with the rounds of these records."""
     config = training_config(spec)
-    states = [Checkpoint.initial(model, spec.seed, local_steps=spec.training.local_steps) for model in stages]
+    states = list(start) or [Checkpoint.initial(model, spec.seed, local_steps=config.local_steps) for model in stages]
+    start_rows = 0
+    if config.has_local_steps:
+        start_rows = measure_gradient_rows(stages, [states[0].weights], corpus.train, config=config)
     for parent, record in pairwise(records):
         plan = plan_round(record.job, spec, parent, record.parent)
         batches = []
@@ -50,7 +57,8 @@ def train_on_records(
                 batches,
                 config=config,
                 position=plan.recorded_steps,
-                common_rows=corpus.train,
+                common_rows=corpus.train if checks_loss else None,
+                start_rows=start_rows,
                 make_responder=make_responder,
             )
             states = list(trained.checkpoints)

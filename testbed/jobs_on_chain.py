@@ -1,4 +1,4 @@
-"""Jobs, records and slashes on a real chain, without any training."""
+"""Jobs, records, settlements and slashes on a real chain, without any training."""
 
 from __future__ import annotations
 
@@ -8,7 +8,18 @@ from dataclasses import replace
 from typing import Any
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, encode_call, load_contract
-from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Terms, Work
+from sentinel_market.protocol.market import (
+    GAP,
+    NO_CHECKPOINT,
+    Job,
+    LeaseId,
+    Report,
+    RoundRecord,
+    Settlement,
+    Terms,
+    Work,
+)
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.submitter.history import JobHistory
 from testbed.localnet import Party, TestNetwork
 
@@ -28,10 +39,8 @@ def make_terms(net: TestNetwork, verifiers: Sequence[Party], **changes: Any) -> 
         steps=10,
         threshold=len(verifiers) // 2 + 1,
         deadline=net.reader.head_time() + 86_400,
-        auction_period=0,
         verifier_price=unit // 100,
-        opening_price=unit // 10,
-        highest_price=unit // 10,
+        price=unit // 10,
         start_fee=0,
         storage_fee=0,
         stake=2 * unit,
@@ -98,6 +107,16 @@ def sign_digest(digest: str, members: Sequence[str], signers: Sequence[Party]) -
 def close_round(job_id: str, verifiers: Sequence[Party], worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
     job = verifiers[0].chain.market.get_job(job_id)
     return send_record(job, make_record(job, worker, steps, **changes), verifiers)
+
+
+def settle_sample(job_id: str, verifiers: Sequence[Party], number: int, outcome: Outcome = Outcome.PASSED) -> int:
+    """Settle a closed sample, and return the number of the block."""
+    chain = verifiers[0].chain
+    job = chain.market.get_job(job_id)
+    sample = chain.market.list_samples(job, number)[0]
+    settlement = Settlement(job=job_id, sample=number, worker=sample.worker, steps=sample.steps, outcome=outcome)
+    digest = chain.domain.settlement_digest(settlement)
+    return chain.market.settle(settlement, sign_digest(digest, job.terms.verifiers, verifiers)).block
 
 
 def make_report(job_id: str, reporter: Party, accused: LeaseId, **changes: Any) -> Report:

@@ -147,10 +147,9 @@ class Market:
             "steps": spec.training.steps,
             "threshold": len(verifiers) // 2 + 1,
             "deadline": self.chain.head_time() + 86_400,
-            "auction_period": 0,
+            "samples_per_record": spec.verification.samples_per_record,
             "verifier_price": VERIFIER_PRICE,
-            "opening_price": PRICE,
-            "highest_price": PRICE,
+            "price": PRICE,
             "start_fee": 0,
             "storage_fee": 0,
             "stake": STAKE,
@@ -254,6 +253,11 @@ class Market:
         """Wait for the last record, and return all records."""
         self.wait_until(lambda: self.job(job_id).has_ended)
         return self.records(job_id)
+
+    def wait_for_settlement(self, job_id: str) -> Job:
+        """Wait until the job is over and holds no pay, and return it."""
+        self.wait_until(lambda: self.job(job_id).is_settled)
+        return self.job(job_id)
 
     def records(self, job_id: str) -> list[RoundRecord]:
         return self.chain.market.list_records(self.job(job_id))

@@ -41,7 +41,8 @@ def train_round(
     *,
     config: TrainingConfig,
     position: int,
-    common_rows: Sequences,
+    common_rows: Sequences | None,
+    start_rows: int = 0,
     make_responder: MakeResponder = EnvironmentResponder,
     after_local_step: StepCallback = lambda _: None,
 ) -> TrainedRound:
@@ -50,7 +51,7 @@ def train_round(
     Args:
         batches: The batch of each replica, in their order.
         position: The steps of all replicas before this round.
-        common_rows: As in `merge_round`.
+        common_rows, start_rows: As in `merge_round`.
 
     Raises:
         NonFiniteError: Training has diverged.
@@ -68,7 +69,7 @@ def train_round(
 
     steps = range(position, position + sum(update.num_steps for update in joined))
     merges = [
-        merge_round(model, checkpoint, own, config=config, steps=steps, common_rows=common_rows)
+        merge_round(model, checkpoint, own, config=config, steps=steps, common_rows=common_rows, start_rows=start_rows)
         for model, checkpoint, own in zip(stages, checkpoints, contributions, strict=True)
     ]
     states, merged = [merge.state for merge in merges], [merge.update for merge in merges]

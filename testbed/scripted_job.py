@@ -66,7 +66,6 @@ from sentinel_market.protocol.messages import (
     AuditMessage,
     DivergedMessage,
     FindingMessage,
-    LinkMessage,
     Message,
     QualifyingStepMessage,
     QuestionMessage,
@@ -87,7 +86,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from sentinel_market.verification.ledger import AuditLedger, AuditTally, is_convicted
+from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
@@ -174,6 +173,9 @@ class LocalStage(Stage):
     def compute_layer_gradient(self, *args: Any) -> Tensor:
         return self._model.compute_layer_gradient(*args)
 
+    def count_gradient_rows(self, config: TrainingConfig) -> int:
+        return self._model.count_gradient_rows(config)
+
     def pause_local_steps(self) -> None:
         self._model.pause_local_steps()
 
@@ -223,7 +225,7 @@ class SteppedSession(JobSession):
 
 
 class ReplayQueue(Executor):
-    """Stands in for the thread that replays a swarm's draws. Each poll finishes a replay, unless `is_held`."""
+    """Stands in for the thread that replays a swarm's samples. Each poll finishes a replay, unless `is_held`."""
 
     def __init__(self) -> None:
         self.is_held = False
@@ -258,11 +260,11 @@ class Verifier:
         self._storage = job.storage
         self.stages_by_class = job.build_stages_by_class()
         self.stages = self.stages_by_class[job.spec.compute_class.id]
-        self.session = SteppedSession(participant, JOB, job.spec)
-        self.presence = Presence(participant, JOB, "verifier")
+        self.session = SteppedSession(participant, job.id, job.spec)
+        self.presence = Presence(participant, job.id, "verifier")
         self.presence.set("working")
         self.presence.renew()
-        qualifying_steps = QualifyingSteps(participant.directory / JOB / "qualifying_steps", job.spec)
+        qualifying_steps = QualifyingSteps(participant.directory / job.id / "qualifying_steps", job.spec)
         self.replays = ReplayQueue()
         self.context = JobContext(
             session=self.session,
@@ -277,7 +279,7 @@ class Verifier:
                 job.spec,
                 self.stages_by_class,
                 qualifying_steps,
-                folder=participant.directory / JOB / "audits",
+                folder=participant.directory / job.id / "audits",
                 proofs=ProofStore(self.session),
             ),
             qualifying_steps=qualifying_steps,
@@ -348,7 +350,7 @@ class ScriptedJob:
         num_verifiers: int = 1,
         audit: Any = "sample",
         num_audits: int = 0,
-        lag: int = 1,
+        samples_per_record: int = 1,
         seed: int = 0,
         rounds: RoundsSection = ROUNDS,
         corpus: Corpus | None = None,
@@ -358,6 +360,7 @@ class ScriptedJob:
         portable_steps: int = 0,
         portable_slots: Collection[int] = (),
         make_responder: Callable[..., EnvironmentResponder] = EnvironmentResponder,
+        clock: ManualClock | None = None,
         **settings: Any,
     ) -> None:
         self.corpus = corpus or _chats()
@@ -369,7 +372,7 @@ class ScriptedJob:
             seed=seed,
             rounds=rounds,
             answering_key=ANSWERING_KEY.address if spec.training.sampling else "",
-            verification=VerificationSection(audit=audit, num_audits=num_audits, lag=lag),
+            verification=VerificationSection(audit=audit, num_audits=num_audits, samples_per_record=samples_per_record),
             compute_class=compute_class or spec.compute_class,
             portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
             if portable_steps
@@ -378,7 +381,7 @@ class ScriptedJob:
                 checkpoint=digest_blob(start_blobs[-1]) if start_blobs else "", clears_momentum=clears_momentum
             ),
         ).checked()
-        self.clock = ManualClock()
+        self.clock = clock or ManualClock()
         self.storage = Storage(spec, self.clock)
         self.storage.blobs.update((digest_blob(blob), blob) for blob in start_blobs)
         self._directory = directory
@@ -392,10 +395,11 @@ class ScriptedJob:
             deadline=10**6,
             verifiers=tuple(account.address for account in accounts),
             stake=100 * PRICE,
-            **dict.fromkeys(("verifier_price", "opening_price", "highest_price", "deposit"), PRICE),
-            **dict.fromkeys(("auction_period", "start_fee", "storage_fee"), 0),
+            samples_per_record=spec.verification.samples_per_record,
+            **dict.fromkeys(("verifier_price", "price", "deposit"), PRICE),
+            **dict.fromkeys(("start_fee", "storage_fee"), 0),
         )
-        self.chain = MemoryChain(terms, self.clock)
+        self.chain, self.id = self._post_terms(terms)
         if portable_steps:
             self.chain.network = replace(self.chain.network, slashing_classes=(portable_class().id,))
         self.cold_keys = {key.address: key for key in accounts}
@@ -414,10 +418,18 @@ class ScriptedJob:
         if spec.training.sampling:
             self.restart_submitter()
 
+    def _post_terms(self, terms: Terms) -> tuple[MemoryChain, str]:
+        """Return a chain that has the job, and the job's id. A subclass can put several jobs on one chain."""
+        return MemoryChain(terms, self.clock), JOB
+
+    @property
+    def terms(self) -> Terms:
+        return self.chain.jobs[self.id].terms
+
     def restart_submitter(self) -> None:
         self.submitter = Answerer(
             self.chain,
-            JOB,
+            self.id,
             self.spec,
             coordinator=MemoryCoordinator(self.storage, ANSWERING_KEY.address),
             key=ANSWERING_KEY,
@@ -455,7 +467,8 @@ class ScriptedJob:
         """Return a participant with a new hot key, and enough stake for a slot."""
         number = len(self.chain.hot_keys)
         key, account = _key(100 + number), account or _key(200 + number).address
-        self.chain.hot_keys[account], self.chain.stakes[account] = key.address, self.chain.terms.stake
+        self.chain.hot_keys[account] = key.address
+        self.chain.add_stake(self.terms.stake, account=account)
         return Participant(
             chain=self.chain,
             coordinator=MemoryCoordinator(self.storage, key.address),
@@ -466,14 +479,14 @@ class ScriptedJob:
         )
 
     def accept(self) -> None:
-        voters = [IdleJobVoter(party, JOB, self.spec) for party in self.parties]
+        voters = [IdleJobVoter(party, self.id, self.spec) for party in self.parties]
         for voter in (*voters, voters[0]):
             voter.advance()
 
     def start(self) -> ScriptedJob:
         """Accept the job, fill its slots, and let the verifiers record the first roster."""
         self.accept()
-        for slot in range(self.chain.terms.stages * self.chain.terms.replicas):
+        for slot in range(self.terms.stages * self.terms.replicas):
             self.claim(slot)
         self.verifiers = [Verifier(self, party) for party in self.parties]
         self.settle()
@@ -487,7 +500,8 @@ class ScriptedJob:
     def claim(self, slot: int = 0, worker: Participant | None = None, *, qualifies: bool = True) -> LeaseId:
         """Let a worker claim a slot. In a swarm it also posts its qualifying step, if it `qualifies`."""
         worker = worker or self.add_participant()
-        lease = self.chain.claim_slot(JOB, slot, worker.account)
+        self.chain.add_stake(self.chain.find_missing_stake(self.id, worker.account), account=worker.account)
+        lease = self.chain.claim_slot(self.id, slot, worker.account)
         self.workers[lease], self.worker_states[lease] = worker, "working"
         if self.spec.round_kind.qualifies_newcomers and qualifies:
             self.qualify(lease)
@@ -500,12 +514,12 @@ class ScriptedJob:
         stage.lie = lie
         claim = compute_qualifying_claim(stage, spec, self.corpus)
         digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
-        self.post(self.workers[lease], QualifyingStepMessage(job=JOB, worker=lease, claim=digests))
+        self.post(self.workers[lease], QualifyingStepMessage(job=self.id, worker=lease, claim=digests))
 
     def leave(self, lease: LeaseId = FIRST) -> None:
         """Let a worker leave its slot, however short its hold was."""
         self.chain.deployment.min_hold_period = 0
-        self.chain.leave_slot(JOB, lease)
+        self.chain.leave_slot(self.id, lease)
         self.settle()
 
     def settle(self) -> None:
@@ -536,7 +550,7 @@ class ScriptedJob:
 
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
-            send_status(self.workers[lease], JOB, "worker", state, self.worker_reasons.get(lease, ""))
+            send_status(self.workers[lease], self.id, "worker", state, self.worker_reasons.get(lease, ""))
         self.answer()
         for verifier in self.verifiers:
             if verifier.is_active:
@@ -596,20 +610,22 @@ class ScriptedJob:
         signed = sign_message(sender.key, message)
         # Scripts write blobs straight into the storage, on behalf of the sender.
         self.storage.uploads.update((signed.signer, digest) for digest in message.blobs)
-        sender.coordinator.post_message(JOB, signed.envelope)
+        sender.coordinator.post_message(self.id, signed.envelope)
         return signed
 
     def accuse(self, sender: Participant, worker: LeaseId = FIRST, *, cursor: int = 0) -> None:
         """Post a finding about a worker's step in the current run, and let the verifiers act on it."""
         plan = self.snapshot.plan.find_replica(worker)
         step = {"accused": worker, "run": plan.run, "replica": plan.replica, "cursor": cursor}
-        self.post(sender, FindingMessage(job=JOB, **step, trigger=Trigger.RULE, details="", reason="", evidence=None))
+        self.post(
+            sender, FindingMessage(job=self.id, **step, trigger=Trigger.RULE, details="", reason="", evidence=None)
+        )
         self.settle()
 
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state, as a new worker gets it from the coordinator."""
-        source = CheckpointSource(MemoryCoordinator(self.storage, ""), JOB, self.spec)
-        return [source.rebuild(stage, self.chain.iter_records(self.chain.get_job())) for stage in self._stages]
+        source = CheckpointSource(MemoryCoordinator(self.storage, ""), self.id, self.spec)
+        return [source.rebuild(stage, self.chain.iter_records(self.chain.get_job(self.id))) for stage in self._stages]
 
     def judge_reports(self) -> list[Ruling]:
         """Return a judge's ruling on each report so far."""
@@ -638,11 +654,11 @@ class ScriptedJob:
 
     @property
     def snapshot(self) -> JobSnapshot:
-        return poll_job(self.chain, JOB, self.spec, previous=None)
+        return poll_job(self.chain, self.id, self.spec, previous=None)
 
     @property
     def records(self) -> list[RoundRecord]:
-        return self.chain.records
+        return self.chain.jobs[self.id].records
 
     @property
     def findings(self) -> list[FindingMessage]:
@@ -686,16 +702,15 @@ class ScriptedJob:
 
     def tally_audits(self) -> list[AuditTally]:
         """Return each verifier's owed and proven audits, as if all were due."""
-        terms = self.chain.terms
-        ledger = AuditLedger(JOB, self.spec, terms.verifiers, terms.threshold)
+        terms = self.terms
+        ledger = AuditLedger(self.id, self.spec, terms.verifiers, terms.threshold)
         for record in self.records:
-            ledger.add_record(record, self.chain.block_hash)
-        for link in self.messages(LinkMessage):
-            ledger.add_link(link)
+            ledger.add_record(record)
         for proof in self.messages(AuditMessage):
             ledger.add_proof(proof, open_proof(proof))
-        convicted = [lease for lease in self.workers if is_convicted(self.chain.get_lease(JOB, lease), terms.threshold)]
-        return ledger.tally(convicted, due_records=len(self.records))
+        samples = self.chain.list_samples(self.chain.get_job(self.id))
+        accounts = {lease: self.chain.get_lease(self.id, lease).worker for lease in self.workers}
+        return ledger.tally(samples, accounts, due_records=len(self.records))
 
     def paid_steps(self, lease: LeaseId = FIRST) -> int:
         return sum(work.steps for record in self.records for work in record.work if work.worker == lease)
@@ -734,7 +749,7 @@ class _ScriptedStep:
                 state = states[model.stage]
                 exchange, weights = self.replica.exchange(self.run.cursor), digest_weights(state.weights)
                 responder = RemoteResponder(
-                    JOB, spec, exchange, weights=weights, ask=self._ask, worker=self.replica.members[0]
+                    self.job.id, spec, exchange, weights=weights, ask=self._ask, worker=self.replica.members[0]
                 )
                 update = compute_update(
                     model, state.weights, batch, config=config, make_responder=responder.begin, with_secret=True
@@ -753,7 +768,7 @@ class _ScriptedStep:
         loss, metrics = encode_metrics(step_metrics(update, training_config(self.job.spec)))
         fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
         if update.secret:
-            fields["audit_key"] = derive_audit_key(update.secret, JOB, fields["worker"]).address
+            fields["audit_key"] = derive_audit_key(update.secret, self.job.id, fields["worker"]).address
         previous = self.run.previous[model.stage]
         self.run.previous[model.stage] = self._send(
             UpdateMessage(
@@ -785,7 +800,13 @@ class _ScriptedStep:
 
     def _fields(self, model: Stage) -> dict[str, Any]:
         replica, worker = self.replica, self.replica.members[model.stage]
-        return {"job": JOB, "worker": worker, "run": replica.run, "replica": replica.replica, "cursor": self.run.cursor}
+        return {
+            "job": self.job.id,
+            "worker": worker,
+            "run": replica.run,
+            "replica": replica.replica,
+            "cursor": self.run.cursor,
+        }
 
     def _send(self, message: Any) -> str:
         worker = self.job.workers[message.worker]

@@ -63,7 +63,8 @@ class LeaseHistory:
             ConfigError: The worker must never claim a slot in this job again.
         """
         lease = self._participant.chain.market.get_lease(job.id, lease.id)
-        log.info("Job %d: released slot %d, %s earned so far.", job.number, lease.id.slot, show_amount(lease.earned))
+        state = "recorded" if job.terms.round_kind.holds_pay else "earned"
+        log.info("Job %d: released slot %d, %s %s so far.", job.number, lease.id.slot, show_amount(lease.earned), state)
         cause = finding = None
         has_lost_stake = lease.burnt or lease.slashed
         if has_lost_stake:
@@ -87,7 +88,7 @@ class LeaseHistory:
 
         # `PayTracker` limits the unpaid steps of one lease. This count stops a job from resetting that limit by
         # ending one lease after another.
-        is_mostly_unpaid = 2 * lease.earned < num_steps * lease.price
+        is_mostly_unpaid = 2 * lease.earned < num_steps * job.terms.price
         if has_lost_stake or is_mostly_unpaid or was_unprofitable:
             self._losses[job.id] += 1
             if self._losses[job.id] >= MAX_LOSSES:

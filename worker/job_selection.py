@@ -1,24 +1,24 @@
 """A worker's choice of a job and a slot, and its switch to another job.
 
-While a slot is vacant, its price rises from the job's opening price to its highest price. A pipeline trains only when
-each stage has a worker, so workers gather in the job that is closest to starting. These functions do no I/O.
+A pipeline trains only when each stage has a worker, so workers gather in the job that is closest to starting. These
+functions do no I/O.
 """
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from fractions import Fraction
 from typing import Final
 
+from sentinel_market.network.chain.vault import Account
 from sentinel_market.node.estimates.machines import find_missed_round, is_fast_enough, worker_seconds, workload_on
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
+from sentinel_market.protocol.settlement import Position
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
 from sentinel_market.utils.amounts import show_amount
@@ -29,23 +29,6 @@ MAX_LOSSES: Final = 3
 
 Each further such lease has the same effect. See `worker.drops`.
 """
-
-
-@dataclass(frozen=True)
-class PayEstimate:
-    """A worker's reserve price and step time for a job.
-
-    Attributes:
-        min_price: The lowest price of a step that it accepts, in base units.
-        step_seconds: Its estimated time for a step, or None if the machine is not measured.
-    """
-
-    min_price: int
-    step_seconds: float | None
-
-    def hourly(self, price: int) -> int:
-        """Return the pay for an hour at this price of a step, in base units. It is 0 if the speed is not known."""
-        return 0 if self.step_seconds is None else hourly_price(price, self.step_seconds)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,8 +82,8 @@ class Standstill:
 
 def require_worthwhile(
     job: Job, spec: JobSpec, policy: JobPolicy, *, account: str, max_deposit: int, grace_period: int
-) -> PayEstimate:
-    """Check that this worker could take the job, and return its reserve price and step time for the job.
+) -> int:
+    """Check that this worker could take the job, and return its pay for an hour, or 0 for an unmeasured machine.
 
     Args:
         max_deposit: The network's deposit, in base units. The contract also allows a higher one.
@@ -119,7 +102,7 @@ def require_worthwhile(
             f"it asks for a deposit of {show_amount(terms.deposit)}, and the network's is {show_amount(max_deposit)}"
         )
     if machine is None:
-        return PayEstimate(min_price=0, step_seconds=None)
+        return 0
     step_seconds = worker_seconds(spec, machine)
     if not is_fast_enough(spec, machine):
         raise ConfigError(
@@ -129,14 +112,28 @@ def require_worthwhile(
     obstacle = find_missed_round(workload_on(spec, machine), spec, grace_period=grace_period)
     if obstacle:
         raise ConfigError(f"this machine is {obstacle.reason}")
-    pay = PayEstimate(min_price=step_price(policy.hourly_price, step_seconds), step_seconds=step_seconds)
-    if terms.highest_price < pay.min_price:
-        raise ConfigError(f"it pays at most {show_amount(pay.hourly(terms.highest_price))} an hour, below --min-pay")
-    return pay
+    hourly_pay = hourly_price(terms.price, step_seconds)
+    if terms.price < step_price(policy.hourly_price, step_seconds):
+        raise ConfigError(f"it pays {show_amount(hourly_pay)} an hour, below --min-pay")
+    return hourly_pay
+
+
+def find_missing_stake(job: Job, position: Position, account: Account, *, freed_stake: int = 0) -> int:
+    """Return the stake that an account lacks for one more slot in a job, in base units.
+
+    Stake that the job still reserves from an earlier lease serves again, but a burnt deposit must be replaced.
+
+    Args:
+        freed_stake: The stake that the account gets back first, by leaving another job.
+    """
+    num_slots = 1 + sum(lease.worker == position.worker for lease in job.holders.values())
+    added = max(0, num_slots * job.terms.stake - position.reserved)
+    usable = 0 if account.banned else min(account.stake, account.hot_key_limit)
+    return max(0, account.reserved_stake - freed_stake + added - usable)
 
 
 def choose_slot(job: Job, only_slot: int | None) -> int | None:
-    """Return a vacant slot in the stage with the fewest workers. Ties go to the highest price, and then to chance.
+    """Return a vacant slot in the stage with the fewest workers. Ties are broken at random.
 
     If `only_slot` is given, no other slot is considered. The result is None if no slot is vacant.
     """
@@ -144,7 +141,7 @@ def choose_slot(job: Job, only_slot: int | None) -> int | None:
     staffed = workers_by_stage(job)
     slots = [number for number, slot in enumerate(job.slots) if slot.vacant and only_slot in (None, number)]
     random.shuffle(slots)
-    return min(slots, key=lambda number: (staffed[number % stages], -job.slots[number].price), default=None)
+    return min(slots, key=lambda number: staffed[number % stages], default=None)
 
 
 def describe_opening(
@@ -242,13 +239,3 @@ def _find_full_verifiers(job: Job, statuses: Sequence[SeenStatus]) -> frozenset[
 
 def _is_queued(job: Job, full_verifiers: Collection[str]) -> bool:
     return sum(account not in full_verifiers for account in job.terms.verifiers) < job.terms.threshold
-
-
-def seconds_until_price(job: Job, slot: int, price: int) -> int:
-    """Return the seconds until a vacant slot's auction reaches a price, which must not exceed the highest price."""
-    terms = job.terms
-    price_gap = price - job.slots[slot].price
-    if price_gap <= 0:
-        return 0
-    # The price rises linearly, and needs `auction_period` seconds from the opening price to the highest price.
-    return math.ceil(Fraction(price_gap * terms.auction_period, terms.highest_price - terms.opening_price))

@@ -27,6 +27,7 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, awaits_submitter, verifier_silence
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
+from worker.held_pay import HeldPayLog, require_settlements
 from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
@@ -64,6 +65,7 @@ class LeaseManager:
         presence: Presence,
         availability: Availability,
         abandoning: threading.Event,
+        pay_log: HeldPayLog,
         find_other_work: Callable[[Standstill], int | None],
     ) -> None:
         self.job = job
@@ -75,6 +77,7 @@ class LeaseManager:
         self._presence = presence
         self._availability = availability
         self._abandoning = abandoning
+        self._pay_log = pay_log
         self._find_other_work = find_other_work
         self._contact_seconds = participant.chain.network.contact_seconds
         self._hold_ends_at = lease.claimed_at + participant.chain.deployment.min_hold_period
@@ -85,6 +88,7 @@ class LeaseManager:
         self._last_round: ReplicaPlan | None = None
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
+        self._next_pay_check = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, record_times=[job.time])
         self._wait = Wait()  # The wait that was logged last.
@@ -164,6 +168,7 @@ class LeaseManager:
             pay.excuse_wait()
         try:
             pay.update(snapshot, is_training=can_train and has_verifiers and not has_just_woken)
+            self._check_held_pay(snapshot)
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._leave_if_verifiers_stay_away(are_missing=statuses is not None and not has_verifiers)
@@ -188,6 +193,18 @@ class LeaseManager:
         if not must_stay:
             self.try_to_leave()
         return not self._is_excused  # The worker trains on until the chain shows that it has left.
+
+    def _check_held_pay(self, snapshot: JobSnapshot) -> None:
+        """Log a swarm's pay after the first recorded step, and then now and then. Raises JobNotWorthwhileError."""
+        now = self._participant.clock.now()
+        has_held_pay = self.job.terms.round_kind.holds_pay and self.lease.id in snapshot.paid_steps
+        if not has_held_pay or now < self._next_pay_check:
+            return
+        self._next_pay_check = now + self._participant.maintenance_seconds
+        try:
+            require_settlements(self._pay_log.update(self.job))
+        except (RecoverableError, TransactionRejectedError) as error:
+            self._warnings.warn(error)
 
     def _finishes_round(self, replica: ReplicaPlan | None, pay: PayTracker, drop_seconds: int) -> bool:
         """Return whether the worker still owes steps of the round in which it has left, or the job was closed."""

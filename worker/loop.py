@@ -50,6 +50,7 @@ def train_lease(
         spec,
         lease,
         session.participant.clock,
+        price=lease_manager.job.terms.price,
         promised_seconds=promised,
         min_hourly_pay=policy.hourly_price,
         speed=speed,
@@ -84,7 +85,7 @@ def train_lease(
             require_working_devices(session.participant.devices, policy.listed_classes)
             log.warning("Job %d: %s. It is started again.", lease_manager.job.number, error)
         session.wait()
-    pay.settle_steps(session.snapshot)
+    pay.decide_steps(session.snapshot)
     pay.log_pay(session.snapshot)
 
 

@@ -2,7 +2,8 @@
 
 A worker computes first, and a round record pays it later. Training pauses while too many steps wait for a record.
 The worker leaves a job that stalls, does not pay, or pays much less for an hour than it promised.
-Its log shows the real hourly pay, and all work that went unpaid.
+Its log shows the real hourly pay, and all work that went unpaid. A swarm's record only holds the pay, which
+`worker.held_pay` follows from there.
 """
 
 from __future__ import annotations
@@ -71,10 +72,11 @@ def is_underpaid(*, price: int, steps: int, seconds: float, promised_seconds: fl
 class PayTracker:
     """The unpaid and the paid steps of one worker, from its claim of a slot until it leaves.
 
-    A step is unrecorded until the cursor of a round record passes it, or its run ends. Then it is settled. A settled
+    A step is unrecorded until the cursor of a round record passes it, or its run ends. Then it is decided. A decided
     step is paid only if the record also lists it under `work`. An update has the `StepId` of its first local step.
 
     Args:
+        price: The pay for a step, in base units.
         promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
         min_hourly_pay: The owner's minimum, in base units.
         speed: Receives the measured step times, and corrects the worker's listing.
@@ -86,6 +88,7 @@ class PayTracker:
         lease: Lease,
         clock: Clock,
         *,
+        price: int,
         promised_seconds: float | None,
         min_hourly_pay: int,
         speed: DeliveredSpeed,
@@ -96,14 +99,14 @@ class PayTracker:
         self._promised_seconds = promised_seconds
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
-        self._price = lease.price
+        self._price = price
         self._expected_seconds = promised_seconds  # Unlike the promise, it follows the delivered speed.
         self._pipeline: tuple[LeaseId, ...] = ()  # The workers of its replica at the last `update`.
         self._step_seconds: deque[float] = deque(maxlen=_NUM_TIMED_UPDATES)
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         self._unrecorded: dict[StepId, _Update] = {}
-        self._settled_steps = 0
-        self._settled_seconds = 0.0
+        self._decided_steps = 0
+        self._decided_seconds = 0.0
         self._paid_steps = 0
         self._training_seconds = 0.0
         self._start_time = self._progress_time = self._step_time = self._update_time = clock.now()
@@ -116,7 +119,7 @@ class PayTracker:
     @property
     def num_steps(self) -> int:
         """The steps that have been published, paid or not."""
-        return self._settled_steps + self._num_unrecorded
+        return self._decided_steps + self._num_unrecorded
 
     @property
     def _num_unrecorded(self) -> int:
@@ -152,7 +155,7 @@ class PayTracker:
         if is_training:
             self._training_seconds += now - self._update_time
         self._update_time = now
-        self.settle_steps(snapshot)
+        self.decide_steps(snapshot)
         self._require_enough_paid()
         self._log_progress(snapshot)
         limit = max_stall_seconds(self._spec)
@@ -168,22 +171,22 @@ class PayTracker:
             actual = show_amount(hourly_price(self._price * self.num_steps, self._training_seconds))
             raise JobNotWorthwhileError(f"it pays this machine only {actual} an hour")
 
-    def settle_steps(self, snapshot: JobSnapshot) -> None:
-        """Settle the steps that a record has covered, or that no record can pay any more. Log the unpaid ones."""
+    def decide_steps(self, snapshot: JobSnapshot) -> None:
+        """Count the steps that a record has covered, or that no record can pay any more. Log the unpaid ones."""
         replica = None if snapshot.job.has_ended else snapshot.plan.find_replica(self._worker)
-        newly_settled = 0
+        newly_decided = 0
         for step in list(self._unrecorded):
             if replica is None or step.run != replica.run or step.cursor < replica.cursor:
                 update = self._unrecorded.pop(step)
-                newly_settled += update.num_steps
-                self._settled_seconds += update.seconds
-        self._settled_steps += newly_settled
+                newly_decided += update.num_steps
+                self._decided_seconds += update.seconds
+        self._decided_steps += newly_decided
         newly_paid = max(0, snapshot.paid_steps.get(self._worker, 0) - self._paid_steps)
         if newly_paid:
             self._paid_steps += newly_paid
             self._progress_time = self._clock.now()
-        if newly_settled > newly_paid:
-            self.log_unpaid(snapshot, format_count(newly_settled - newly_paid, "step"))
+        if newly_decided > newly_paid:
+            self.log_unpaid(snapshot, format_count(newly_decided - newly_paid, "step"))
         if replica is not None:
             self._pipeline = replica.members
 
@@ -217,25 +220,26 @@ class PayTracker:
         if self._expected_seconds is not None:
             expected = show_amount(hourly_price(self._price, self._expected_seconds))
         log.info(
-            "Job %d: %s earned and %s pending, which is %s an hour (expected: %s).",
+            "Job %d: %s %s and %s pending, which is %s an hour (expected: %s).",
             snapshot.job.number,
             show_amount(earned),
+            "recorded" if self._spec.round_kind.holds_pay else "earned",
             show_amount(pending),
             show_amount(hourly),
             expected,
         )
 
     def _require_enough_paid(self) -> None:
-        """Raise JobNotWorthwhileError if too many settled steps were not paid.
+        """Raise JobNotWorthwhileError if too many decided steps were not paid.
 
         An honest job discards steps too, as when another stage cheats. So the limit grows with the paid steps.
         """
         # `limit` is the most steps that may be unrecorded at once, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
-        if self._settled_seconds > 0:
-            steps_in_time = int(max_unrecorded_seconds(self._spec) * self._settled_steps / self._settled_seconds)
+        if self._decided_seconds > 0:
+            steps_in_time = int(max_unrecorded_seconds(self._spec) * self._decided_steps / self._decided_seconds)
             limit = min(limit, 1 + steps_in_time)
-        unpaid = self._settled_steps - self._paid_steps
+        unpaid = self._decided_steps - self._paid_steps
         # An honest update can miss a swarm's deadline in any round, so the allowance grows with the paid steps.
         missed = self._paid_steps * self._spec.round_kind.missed_percent // 100
         # Tolerate `limit` unpaid steps, and one more for every two paid steps, up to twice the limit.
@@ -248,7 +252,7 @@ class PayTracker:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         seconds = median_low(self._step_seconds)
-        if self._promised_seconds is not None and self._settled_seconds >= _WARM_UP_SECONDS:
+        if self._promised_seconds is not None and self._decided_seconds >= _WARM_UP_SECONDS:
             self._expected_seconds = self._speed.learn(self._spec, seconds)
         steps = snapshot.job.terms.steps
         step = min(steps, snapshot.plan.recorded_steps + self._num_unrecorded)

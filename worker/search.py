@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.network.pay import read_pay
 from sentinel_market.network.retry import SkippedJobs
 from sentinel_market.node.discovery import OpenJobsPoller
 from sentinel_market.node.participant import Participant
@@ -32,13 +33,14 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.files import disk_errors
+from worker.held_pay import require_settlements
 from worker.job_selection import (
     Opening,
     Standstill,
     choose_slot,
     describe_opening,
+    find_missing_stake,
     require_worthwhile,
-    seconds_until_price,
     should_switch,
 )
 from worker.lease import AWAITS_SUBMITTER, JobIdleError
@@ -46,7 +48,7 @@ from worker.lease import AWAITS_SUBMITTER, JobIdleError
 log = logging.getLogger(__name__)
 
 _MAX_IDLE_POLLS_TO_WAIT: Final = 8
-"""A job that waits for a higher price, or for more stake, is read again after at most this many idle intervals."""
+"""A job that waits for more stake is read again after at most this many idle intervals."""
 NOT_ABOUT_THE_JOB: Final = (RecoverableError, TransactionRejectedError, FatalError, DeviceError)
 """These errors come from the network or from this machine, so they are no reason to skip a job."""
 
@@ -115,7 +117,7 @@ class JobSearch:
         """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
 
         Args:
-            freed_stake: The stake of the slot that the worker would leave, in base units.
+            freed_stake: The stake that the worker would get back by leaving its slot, in base units.
             full_verifiers: The verifiers that have no room for the job of that slot.
         """
         job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
@@ -141,7 +143,9 @@ class JobSearch:
         chain = self._participant.chain
         max_wait = chain.deployment.min_hold_period + chain.network.contact_seconds
         job_ids = [job_id for job_id in self.open_jobs.job_ids() if job_id != job.id]
-        others = self.find_candidates(job_ids, freed_stake=job.terms.stake, full_verifiers=standstill.full_verifiers)
+        # A swarm keeps the stake reserved after its worker has left.
+        freed_stake = 0 if job.terms.round_kind.holds_pay else job.terms.stake
+        others = self.find_candidates(job_ids, freed_stake=freed_stake, full_verifiers=standstill.full_verifiers)
         for other in sorted(others, key=lambda other: other.opening.order):
             has_left_before = other.job.id in self._left_for_others
             if should_switch(standstill, other.opening, max_wait_seconds=max_wait, has_left_before=has_left_before):
@@ -192,7 +196,7 @@ class JobSearch:
         spec = self._policy.choose_class(spec)
         terms = job.terms
         deployment = participant.chain.deployment
-        pay = require_worthwhile(
+        hourly_pay = require_worthwhile(
             job,
             spec,
             self._policy,
@@ -200,20 +204,16 @@ class JobSearch:
             max_deposit=deployment.min_deposit,
             grace_period=deployment.grace_period,
         )
-        # The price of a vacant slot rises with time. Come back when it has reached this worker's minimum.
-        seconds = seconds_until_price(job, slot, pay.min_price)
-        if seconds > 0:
-            self._skip(
-                job,
-                f"its price has not yet risen to {show_amount(pay.min_price)} a step",
-                min(seconds, self._max_pause),
-            )
-            return None
-        missing = terms.stake - participant.reservable_stake() - freed_stake
+        pay = read_pay(participant.chain, job, participant.account)
+        require_settlements(pay)
+        account = participant.chain.vault.get_account(participant.account)
+        missing = find_missing_stake(job, pay.position, account, freed_stake=freed_stake)
         if missing > 0:
+            elsewhere = account.reserved_stake - freed_stake - pay.position.reserved
+            cause = f" while other jobs reserve {show_amount(elsewhere)}" if elsewhere > 0 else ""
             reason = (
                 f"it needs a stake of {show_amount(terms.stake)}, and this worker lacks "
-                f"{brief_amount(missing, is_needed=True)}; "
+                f"{brief_amount(missing, is_needed=True)}{cause}; "
                 "its owner can add that with `sentinel stake add NAME AMOUNT`"
             )
             if self._sent_reasons.get(job.id) != reason:
@@ -226,7 +226,6 @@ class JobSearch:
             return None
         if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
             raise JobIdleError(AWAITS_SUBMITTER)
-        hourly_pay = pay.hourly(job.slots[slot].price)
         opening = describe_opening(
             job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers, min_replicas=spec.min_replicas
         )

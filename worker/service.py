@@ -30,6 +30,7 @@ from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import EMPTY_TOPIC, NEWCOMERS_TOPIC, QualifyingStepMessage
+from sentinel_market.protocol.samples import pay_wait_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
@@ -43,8 +44,9 @@ from sentinel_market.utils.errors import (
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
-from sentinel_market.utils.text import escape_controls, short_address
+from sentinel_market.utils.text import escape_controls, format_duration, short_address
 from worker.drops import LeaseHistory
+from worker.held_pay import HeldPayLog
 from worker.lease import LeaseManager
 from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError
@@ -115,13 +117,13 @@ def _serve_jobs(worker: Worker, participant: Participant, heartbeat: ListingHear
             if participant.clock.now() >= next_maintenance:
                 if worker.resume_slots():
                     interval = participant.idle_seconds
-                _run_maintenance(participant, heartbeat)
+                _run_maintenance(worker, participant, heartbeat)
                 next_maintenance = participant.clock.now() + interval
                 interval = min(2 * interval, participant.maintenance_seconds)
             if worker.serve_best_job():
                 # Late pay or a slash may follow a job, so the interval starts short again, and then doubles.
                 interval = participant.idle_seconds
-                _run_maintenance(participant, heartbeat)
+                _run_maintenance(worker, participant, heartbeat)
                 next_maintenance = participant.clock.now() + interval
             participant.stopping.wait(_WAKE_SECONDS)
         except (RecoverableError, TransactionRejectedError) as error:
@@ -131,10 +133,11 @@ def _serve_jobs(worker: Worker, participant: Participant, heartbeat: ListingHear
             participant.stopping.wait(participant.idle_seconds)
 
 
-def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> None:
-    """Collect pay, and update the listed stake. Raises FatalError if the account is banned."""
+def _run_maintenance(worker: Worker, participant: Participant, heartbeat: ListingHeartbeat) -> None:
+    """Collect and log pay, and update the listed stake. Raises FatalError if the account is banned."""
     account = collect_money(participant)
     heartbeat.update_stake(account)
+    worker.pay_log.update_all(account)
     if account.banned:
         raise FatalError(
             f"{short_address(participant.account)} is banned; `sentinel send all ADDRESS` withdraws its other funds"
@@ -174,6 +177,7 @@ class Worker:
         open_jobs: OpenJobsPoller,
         abandoning: threading.Event,
     ) -> None:
+        self.pay_log = HeldPayLog(participant)
         self._participant = participant
         self._policy = options.policy
         self._trainer_class = trainer_class
@@ -278,7 +282,7 @@ class Worker:
     def _require_min_pay(self, candidate: Candidate, trainer: StageTrainer) -> None:
         """Measure a slow machine again. Raise JobUnavailableError if the slot now pays less than the owner's price."""
         seconds = require_timely_step(trainer, candidate.spec, self._participant.clock)
-        pay = hourly_price(candidate.job.slots[candidate.slot].price, self._speed.learn(candidate.spec, seconds))
+        pay = hourly_price(candidate.job.terms.price, self._speed.learn(candidate.spec, seconds))
         if pay < self._policy.hourly_price and not self._policy.has_default_price:
             raise JobUnavailableError(f"it pays {show_amount(pay)} an hour at the present speed, below --min-pay")
 
@@ -331,8 +335,11 @@ class Worker:
             "Job %d: claimed slot %d at %s per step (stake %s, deposit %s).",
             job.number,
             candidate.slot,
-            *map(show_amount, (lease.price, job.terms.stake, job.terms.deposit)),
+            *map(show_amount, (job.terms.price, job.terms.stake, job.terms.deposit)),
         )
+        if job.terms.round_kind.holds_pay:
+            wait = format_duration(pay_wait_seconds(candidate.spec))
+            log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
         return lease
 
     def _hold_slot(self, job: Job, lease: Lease) -> None:
@@ -358,6 +365,7 @@ class Worker:
                     presence=presence,
                     availability=self._availability,
                     abandoning=self._abandoning,
+                    pay_log=self.pay_log,
                     find_other_work=partial(self._search.find_other_work, job),
                 )
                 mismatch = self._work_and_leave(lease_manager, presence)

@@ -9,14 +9,13 @@ struct Terms {
     uint16 stages; // The model is split into this many pipeline stages.
     uint16 replicas; // This many pipelines train in parallel.
     uint32 steps; // The steps of all replicas together.
-    uint8 threshold; // How many verifiers must sign a round record.
+    uint8 threshold; // How many verifiers must sign a round record or a settlement.
     uint40 deadline; // Slots can be claimed before this time.
-    uint32 auctionPeriod; // A slot reaches the highest price when it has been vacant for this long in all.
+    uint16 samplesPerRecord; // The most samples that a swarm's record closes for their age.
     uint96 verifierPrice; // Each verifier gets this for a step.
-    uint96 openingPrice; // A worker's price is for one step of one stage.
-    uint96 highestPrice;
+    uint96 price; // A worker's price is for one step of one stage.
     uint96 startFee; // Each verifier gets this at the acceptance.
-    uint96 storageFee; // The coordinator gets this at the acceptance.
+    uint96 storageFee; // The coordinator gets this in proportion to the recorded steps.
     uint96 stake; // What a slot reserves of its worker's stake. A slash takes half as much.
     uint96 deposit; // The part of that stake which a drop can burn.
     address[] verifiers; // In ascending order.
@@ -48,12 +47,11 @@ library JobTerms {
         requireWithin("replicas", terms.replicas, 1, bounds.maxSlots / terms.stages);
         requireWithin("steps", terms.steps, 1, bounds.maxSteps);
         requireWithin("deadline", terms.deadline, block.timestamp + 1, block.timestamp + bounds.maxDuration);
-        requireWithin("auctionPeriod", terms.auctionPeriod, 0, bounds.maxDuration);
+        requireWithin("samplesPerRecord", terms.samplesPerRecord, 1, bounds.maxSlots);
         requireWithin("verifierPrice", terms.verifierPrice, 0, bounds.maxPrice);
-        requireWithin("highestPrice", terms.highestPrice, 1, bounds.maxPrice);
-        requireWithin("openingPrice", terms.openingPrice, 0, terms.highestPrice);
+        requireWithin("price", terms.price, 1, bounds.maxPrice);
         // A job cannot tie up more stake than it offers to pay.
-        uint256 slotPay = terms.highestPrice * Math.ceilDiv(terms.steps, terms.replicas);
+        uint256 slotPay = terms.price * Math.ceilDiv(terms.steps, terms.replicas);
         requireWithin("stake", terms.stake, minStake, Math.min(Math.max(minStake, slotPay), bounds.maxStake));
         // A drop needs no countersignature, so it must cost less than a slash.
         requireWithin("deposit", terms.deposit, minDeposit, Math.max(minDeposit, terms.stake / MIN_DEPOSITS_IN_STAKE));
@@ -62,11 +60,8 @@ library JobTerms {
         requireWithin("threshold", terms.threshold, terms.verifiers.length / 2 + 1, terms.verifiers.length);
     }
 
-    /// @notice Returns the price of a slot that has been vacant for `vacantSeconds` in all. It rises linearly.
-    function auctionPrice(Terms storage terms, uint256 vacantSeconds) internal view returns (uint96) {
-        if (vacantSeconds >= terms.auctionPeriod) return terms.highestPrice;
-        uint256 rise = ((terms.highestPrice - terms.openingPrice) * vacantSeconds) / terms.auctionPeriod;
-        return terms.openingPrice + uint96(rise);
+    function isSwarm(Terms storage terms) internal view returns (bool) {
+        return terms.replicas > 1;
     }
 
     function allowsWorker(Terms storage terms, address worker) internal view returns (bool) {
@@ -81,9 +76,9 @@ library JobTerms {
         return terms.stages * terms.replicas;
     }
 
-    /// @notice Returns what workers and verifiers earn if all steps are paid at the highest price, with start fees.
-    function highestPay(Terms memory terms) internal pure returns (uint256) {
-        uint256 workersPerStep = uint256(terms.highestPrice) * terms.stages;
+    /// @notice Returns what workers and verifiers earn if all steps are paid, with start fees.
+    function wholePay(Terms memory terms) internal pure returns (uint256) {
+        uint256 workersPerStep = uint256(terms.price) * terms.stages;
         uint256 verifiersPerStep = terms.verifierPrice * terms.verifiers.length;
         return (workersPerStep + verifiersPerStep) * terms.steps + terms.startFee * terms.verifiers.length;
     }

@@ -7,7 +7,7 @@ struct LeaseId {
     uint32 lease;
 }
 
-/// @notice The steps that a round record pays to one lease.
+/// @notice The steps that a round record books for one lease.
 struct Work {
     uint16 slot;
     uint32 lease;
@@ -51,13 +51,6 @@ library RoundRecords {
             record.cursors.length <= slots &&
             record.dropped.length <= slots &&
             record.faulty.length <= slots;
-    }
-
-    function marksFaulty(RoundRecord calldata record, LeaseId calldata id) internal pure returns (bool) {
-        for (uint256 i = 0; i < record.faulty.length; ++i) {
-            if (hashLease(record.faulty[i]) == hashLease(id)) return true;
-        }
-        return false;
     }
 
     function hashStruct(RoundRecord calldata record) internal pure returns (bytes32) {

@@ -4,7 +4,10 @@ pragma solidity ^0.8.28;
 import {Court} from "../Court.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {Outcome} from "../libraries/Samples.sol";
 import {Market} from "../Market.sol";
+import {Payroll} from "../Payroll.sol";
+import {Reservations} from "../Reservations.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
@@ -61,12 +64,13 @@ contract TrustAttacksTest is Fixture {
     }
 
     function test_ARecordIsEitherRefusedOrPaidAtOnce() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         bytes32 newest = getJob().newestRecord;
-        expectRefusedRecord(payRecord(id, type(uint32).max), Market.TooManySteps.selector);
+        expectRefusedRecord(payRecord(id, type(uint32).max), Payroll.TooManySteps.selector);
         assertEq(getJob().newestRecord, newest, "the worker sees no record");
         closeRound(payRecord(id, STEPS));
-        assertEq(withdraw(WORKER), STEPS * OPENING_PRICE, "pay");
+        assertEq(withdraw(WORKER), STEPS * PRICE, "pay");
     }
 
     function test_AJobThatEndsAfterTheClaimsHoldsNoStake() public {
@@ -81,16 +85,36 @@ contract TrustAttacksTest is Fixture {
         LeaseId memory id = claim(WORKER, 0);
         closeRound(payRecord(id, 1));
         closeRound(dropRecord(id));
-        for (uint256 i = 0; i < 5; ++i) closeRound(dropRecord(claim(WORKER, 0)));
-        assertStake(WORKER, BONDED - 5 * DEPOSIT, 0);
+        for (uint256 i = 0; i < 30; ++i) closeRound(dropRecord(claim(WORKER, 0)));
+        assertStake(WORKER, BONDED - 30 * DEPOSIT, STAKE);
     }
 
     function test_VerifiersReachOnlyTheBudgetOfTheirJob() public {
         jobId = post(defaultTerms());
-        wait(AUCTION);
         for (uint16 slot = 0; slot < 2; ++slot) closeRound(payRecord(claim(RIVAL, slot), STEPS));
-        expectRefusedRecord(payRecord(claim(RIVAL, 2), 1), Market.TooManySteps.selector);
+        expectRefusedRecord(payRecord(claim(RIVAL, 2), 1), Payroll.TooManySteps.selector);
+        closeRound(lastRecord());
+        passAllSamples();
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
+    }
+
+    /// @dev The submitter works as the first stage. Its own pay comes back to it either way.
+    function test_ASubmitterThatSpoilsItsOwnPipelineGainsNothing() public {
+        uint256[2] memory proceeds;
+        for (uint256 spoils = 0; spoils < 2; ++spoils) {
+            jobId = post(defaultTerms());
+            LeaseId memory own = claim(SUBMITTER, 0);
+            closeRound(payRecord(own, 1));
+            closeRound(payRecord(claim(WORKER, 1), STEPS));
+            closeRound(lastRecord());
+            settle(1, spoils == 1 ? Outcome.Failed : Outcome.Passed);
+            settle(2, spoils == 1 ? Outcome.Spoiled : Outcome.Passed);
+            if (spoils == 1) slash(own);
+            market.refundJob(jobId);
+            proceeds[spoils] = withdraw(SUBMITTER);
+        }
+        assertEq(proceeds[1], proceeds[0] + PRICE / 40, "it saves only the fee on its own returned pay");
+        assertStake(SUBMITTER, BONDED - SLASH, 0);
     }
 }
 
@@ -117,6 +141,7 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_LeavingAndUnbondingDoNotEscapeASlash() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
@@ -129,9 +154,7 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_LeavingAndReservingAllStakeDoNotEscapeASlash() public {
-        unbond(WORKER, BONDED - STAKE);
-        wait(SLASHABLE);
-        withdraw(WORKER);
+        keepOnly(WORKER, STAKE);
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
@@ -140,20 +163,63 @@ contract CombinedAttacksTest is Fixture {
         assertStake(WORKER, STAKE - SLASH, 0);
     }
 
-    function test_SlashesAndDropsTakeWhatIsThereAndNeverRevert() public {
-        unbond(WORKER, BONDED - STAKE);
-        wait(SLASHABLE);
-        withdraw(WORKER);
-        for (uint16 slot = 0; slot < 4; ++slot) {
-            LeaseId memory id = claim(WORKER, slot);
+    /// @dev The cheat has two stakes, and tries to get paid in six jobs, one after another.
+    function test_OneStakeStandsBehindOneJob() public {
+        keepOnly(WORKER, 2 * STAKE);
+        bytes32[6] memory joined;
+        uint256 count = 0;
+        for (uint256 i = 0; i < 6; ++i) {
+            jobId = post(defaultTerms());
+            vm.prank(WORKER);
+            try market.claimSlot(jobId, 0, WORKER) returns (LeaseId memory id) {
+                wait(MIN_HOLD);
+                leaveSlot(WORKER, id);
+                closeRound(emptyRecord());
+                closeRound(payRecord(id, 5));
+                joined[count++] = jobId;
+            } catch {}
+        }
+        for (uint256 i = 0; i < count; ++i) {
+            jobId = joined[i];
+            uint256 stake = getAccount(WORKER).stake;
+            slash(LeaseId(0, 1));
+            assertEq(stake - getAccount(WORKER).stake, SLASH, "each slash takes its full amount");
+        }
+        assertEq(count, 2, "jobs");
+    }
+
+    function test_OneStakeBehindManyLeasesKeepsNoPayAndPaysAFullSlash() public {
+        keepOnly(WORKER, STAKE);
+        Terms memory terms = defaultTerms();
+        terms.deposit = STAKE / 4;
+        jobId = post(terms);
+        for (uint256 i = 0; i < 6; ++i) {
+            LeaseId memory id = claim(WORKER, 0);
+            closeRound(payRecord(id, 15));
             wait(MIN_HOLD);
             leaveSlot(WORKER, id);
         }
-        for (uint16 slot = 0; slot < 4; ++slot) slash(LeaseId(slot, 1));
-        closeRound(dropRecord(LeaseId(0, 1)));
+        for (uint32 lease = 1; lease <= 6; ++lease) closeRound(faultRecord(LeaseId(0, lease)));
+        assertEq(getAccount(WORKER).stake, SLASH, "the deposits leave enough for the slash");
+        slash(LeaseId(0, 1));
         assertStake(WORKER, 0, 0);
-        assertEq(vault.burnt() + 2 * balanceOf(verifiers[0]), STAKE, "taken");
-        assertEq(vault.escrow(), BUDGET, "escrow");
+        closeRound(lastRecord());
+        market.refundJob(jobId);
+        assertTrue(getJob().refunded && balanceOf(WORKER) == 0, "the pay of all leases is returned");
+    }
+
+    function test_AStolenHotKeyRisksItsLimitOnceInASwarm() public {
+        setHotKey(WORKER, HOT_KEY, STAKE);
+        for (uint16 slot = 0; slot < 3; ++slot) {
+            vm.prank(HOT_KEY);
+            LeaseId memory id = market.claimSlot(jobId, slot, WORKER);
+            wait(MIN_HOLD);
+            leaveSlot(HOT_KEY, id);
+        }
+        jobId = post(defaultTerms());
+        vm.expectPartialRevert(StakeVault.HotKeyLimitExceeded.selector);
+        vm.prank(HOT_KEY);
+        market.claimSlot(jobId, 0, WORKER);
     }
 
     function test_ABurnBelowTheReservedStakeFreesNothing() public {
@@ -168,15 +234,20 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_ASecondSlashDoesNotProlongTheSlashablePeriod() public {
-        for (uint16 slot = 0; slot < 3; ++slot) claim(WORKER, slot);
-        slash(LeaseId(0, 1));
+        bytes[3] memory slashes;
+        for (uint256 i = 0; i < 3; ++i) {
+            jobId = post(defaultTerms());
+            slashes[i] = encodeSlash(claim(WORKER, 0));
+        }
+        sendSlash(slashes[0]);
         wait(SLASHABLE - 1);
-        slash(LeaseId(1, 1));
+        sendSlash(slashes[1]);
         wait(1);
-        expectRefusedSlash(encodeSlash(LeaseId(2, 1)), Market.NoLongerSlashable.selector);
+        expectRefusedSlash(slashes[2], Reservations.NoLongerSlashable.selector);
     }
 
     function test_ADropAndASlashCostTheSameInEitherOrderAndLeavePayAlone() public {
+        jobId = post(soloTerms());
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 1);
         slash(first);
@@ -186,7 +257,7 @@ contract CombinedAttacksTest is Fixture {
         slash(second);
         assertStake(WORKER, BONDED - SLASH - DEPOSIT, 0);
         assertStake(RIVAL, BONDED - SLASH - DEPOSIT, 0);
-        assertEq(withdraw(WORKER), 5 * OPENING_PRICE, "pay");
+        assertEq(withdraw(WORKER), 5 * PRICE, "pay");
     }
 
     function test_ARefundDoesNotShieldACheat() public {
@@ -201,7 +272,7 @@ contract CombinedAttacksTest is Fixture {
         slash(claim(WORKER, 0));
         jobId = post(defaultTerms());
         setHotKey(WORKER, HOT_KEY, STAKE);
-        vm.expectPartialRevert(Market.WorkerIsBanned.selector);
+        vm.expectPartialRevert(Reservations.WorkerIsBanned.selector);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 0, WORKER);
     }
@@ -241,6 +312,7 @@ contract CombinedAttacksTest is Fixture {
 /// @notice Attacks that work. Each has a sentence under "Edge cases" in docs/reference/contracts.md.
 contract LimitsTest is Fixture {
     function test_StallingAfterOnePaidStepCostsOnlyGas() public {
+        jobId = post(soloTerms());
         for (uint256 i = 0; i < 5; ++i) {
             LeaseId memory id = claim(WORKER, 0);
             closeRound(payRecord(id, 1));
@@ -248,7 +320,7 @@ contract LimitsTest is Fixture {
             closeRound(dropRecord(id));
         }
         assertStake(WORKER, BONDED, 0);
-        assertEq(balanceOf(WORKER), 5 * OPENING_PRICE, "pay");
+        assertEq(balanceOf(WORKER), 5 * PRICE, "pay");
     }
 
     function test_AHostileVerifierBurnsDepositsUntilItIsRemoved() public {
@@ -276,31 +348,39 @@ contract LimitsTest is Fixture {
         Court.Report memory report = makeReport(verifiers[0], claim(WORKER, 0));
         bytes memory pending = encodeSlash(report, only(verifiers[1]));
         sendSlash(encodeSlash(report, only(verifiers[2])));
-        expectRefusedSlash(pending, Market.AlreadySlashed.selector);
+        expectRefusedSlash(pending, Reservations.AlreadySlashed.selector);
         assertEq(balanceOf(verifiers[1]), 0, "the share of the verifier that has replayed the step");
     }
 
-    function test_AStolenHotKeyRisksItsLimitAgainInEachHoldPeriod() public {
+    /// @dev Leaving a single replica frees the stake, and so the limit of a hot key, while the lease is slashable.
+    function test_SlashesAndDropsTakeWhatIsThereAndNeverRevert() public {
+        keepOnly(WORKER, STAKE);
         setHotKey(WORKER, HOT_KEY, STAKE);
-        for (uint16 slot = 0; slot < 3; ++slot) {
+        bytes[4] memory slashes;
+        for (uint256 i = 0; i < 4; ++i) {
+            jobId = post(soloTerms());
             vm.prank(HOT_KEY);
-            LeaseId memory id = market.claimSlot(jobId, slot, WORKER);
+            LeaseId memory id = market.claimSlot(jobId, 0, WORKER);
             wait(MIN_HOLD);
             leaveSlot(HOT_KEY, id);
+            slashes[i] = encodeSlash(id);
         }
-        for (uint16 slot = 0; slot < 3; ++slot) slash(LeaseId(slot, 1));
-        assertStake(WORKER, BONDED - 3 * SLASH, 0);
+        for (uint256 i = 0; i < 4; ++i) sendSlash(slashes[i]);
+        closeRound(dropRecord(LeaseId(0, 1)));
+        assertStake(WORKER, 0, 0);
+        assertEq(vault.burnt() + 2 * balanceOf(verifiers[0]), STAKE, "taken");
+        assertEq(vault.escrow(), 5 * BUDGET, "escrow");
     }
 
     function test_TheLimitOfAHotKeyDoesNotBoundItsSignatures() public {
+        jobId = post(soloTerms());
         address[] memory stolen = makeSigners(300, 3);
         for (uint256 i = 0; i < 3; i += 2) {
             setHotKey(verifiers[i], stolen[i], 0);
             privateKeys[verifiers[i]] = privateKeys[stolen[i]];
         }
-        wait(AUCTION);
         closeRound(payRecord(claim(RIVAL, 0), STEPS));
-        assertEq(withdraw(RIVAL), STEPS * HIGHEST_PRICE, "the pay of a whole stage");
+        assertEq(withdraw(RIVAL), STEPS * PRICE, "the pay of a whole stage");
         slash(claim(WORKER, 1));
         assertStake(WORKER, BONDED - SLASH, 0);
     }

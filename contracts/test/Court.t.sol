@@ -4,9 +4,11 @@ pragma solidity ^0.8.28;
 import {Ownable} from "@openzeppelin/contracts/access/Ownable.sol";
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
+import {Job} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
+import {Reservations} from "../Reservations.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
 
@@ -22,17 +24,17 @@ contract CourtTest is Fixture {
         Court.Report memory report = makeReport(verifiers[0], _accused);
         bytes32 caseId = court.reportDigest(report);
         bytes memory data = encodeSlash(_accused);
-        claim(WORKER, 1);
+        claim(WORKER, 1); // Half of two slots is one whole stake.
         vm.expectEmit();
-        emit Court.StakeSlashed(jobId, caseId, WORKER, report, only(verifiers[2]), SLASH);
+        emit Court.StakeSlashed(jobId, caseId, WORKER, report, only(verifiers[2]), STAKE);
         sendSlash(data);
-        assertStake(WORKER, BONDED - SLASH, 0);
-        assertEq(balanceOf(verifiers[0]), 5000, "the reporter's share");
-        assertEq(balanceOf(verifiers[2]), 5000, "the countersigner's share");
-        assertEq(vault.burnt(), SLASH - 10_000, "burnt");
+        assertStake(WORKER, BONDED - STAKE, 0);
+        assertEq(balanceOf(verifiers[0]), 10_001, "the reporter's share");
+        assertEq(balanceOf(verifiers[2]), 10_001, "the countersigner's share");
+        assertEq(vault.burnt(), STAKE - 20_002, "burnt");
         assertEq(vault.escrow(), BUDGET, "escrow");
         assertTrue(getSlot(0).vacant && getSlot(1).vacant, "all its slots are vacant");
-        vm.expectPartialRevert(Market.WorkerIsBanned.selector);
+        vm.expectPartialRevert(Reservations.WorkerIsBanned.selector);
         claim(WORKER, 0);
     }
 
@@ -45,16 +47,18 @@ contract CourtTest is Fixture {
         assertEq(market.getLease(jobId, other).slashedBlock, 0, "a lease that only the ban has ended");
     }
 
-    function test_ALeaseIsSlashedOnce() public {
+    function test_AnAccountIsSlashedOnceInAJob() public {
+        LeaseId memory other = claim(WORKER, 1);
         slash(_accused);
         bytes memory data = encodeSlash(makeReport(verifiers[1], _accused), only(verifiers[0]));
-        expectRefusedSlash(data, Market.AlreadySlashed.selector);
+        expectRefusedSlash(data, Reservations.AlreadySlashed.selector);
+        expectRefusedSlash(encodeSlash(other), Reservations.AlreadySlashed.selector);
     }
 
     function test_TheReporterVerifiesTheJobAndTheCountersignerNeedNot() public {
         address outsider = admit(makeSigners(300, 1))[0];
         bytes memory data = encodeSlash(makeReport(outsider, _accused), only(verifiers[0]));
-        expectRefusedSlash(data, Market.NotVerifierOfJob.selector);
+        expectRefusedSlash(data, Reservations.NotVerifierOfJob.selector);
         sendSlash(encodeSlash(makeReport(verifiers[0], _accused), only(outsider)));
     }
 
@@ -68,14 +72,14 @@ contract CourtTest is Fixture {
     function test_AReportNamesTheKeyOfTheLease() public {
         Court.Report memory report = makeReport(verifiers[0], _accused);
         report.key = RIVAL;
-        expectRefusedSlash(encodeSlash(report, only(verifiers[1])), Market.WrongKey.selector);
+        expectRefusedSlash(encodeSlash(report, only(verifiers[1])), Reservations.WrongKey.selector);
     }
 
     function test_SlashesEndWithTheSlashablePeriod() public {
         wait(MIN_HOLD);
         leaveSlot(WORKER, _accused);
         wait(SLASHABLE);
-        expectRefusedSlash(encodeSlash(_accused), Market.NoLongerSlashable.selector);
+        expectRefusedSlash(encodeSlash(_accused), Reservations.NoLongerSlashable.selector);
     }
 
     function test_TheDeploymentSetsTheNumberOfCountersigners() public {
@@ -133,13 +137,14 @@ contract RegistryTest is Fixture {
     }
 
     function test_ARemovedVerifierIsNeitherCountedNorPaid() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         remove(verifiers[0]);
         RoundRecord memory record = payRecord(id, 10);
         expectRefusedRecord(record, VerifierRegistry.TooFewSignatures.selector);
         market.closeRound(record, signByAll(verifiers, market.recordDigest(record)));
         assertEq(balanceOf(verifiers[0]), 0, "pay");
-        assertEq(getJob().paid, 10 * (OPENING_PRICE + 2 * VERIFIER_PRICE), "paid");
+        assertEq(getJob().paid, 10 * (PRICE + 2 * VERIFIER_PRICE), "paid");
     }
 
     function test_RemovingTheOnlyVerifierEndsTheJobAndReturnsAll() public {
@@ -155,7 +160,7 @@ contract RegistryTest is Fixture {
         vm.expectPartialRevert(Market.JobIsClosed.selector);
         claim(RIVAL, 1);
         market.refundJob(jobId);
-        Market.Job memory job = getJob();
+        Job memory job = getJob();
         assertTrue(job.lacksVerifiers && job.closesAt == START && job.endsAt == START, "ended by the removal");
         assertEq(balanceOf(SUBMITTER), job.budget, "refund");
         assertStake(WORKER, BONDED, 0);

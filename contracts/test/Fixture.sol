@@ -3,8 +3,10 @@ pragma solidity ^0.8.28;
 
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
+import {Job} from "../libraries/JobStates.sol";
 import {Bounds, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {Outcome, Sample, Settlement, StepTotals} from "../libraries/Samples.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -15,15 +17,13 @@ import {Assertions} from "./Vm.sol";
 // solhint-disable-next-line max-states-count
 abstract contract Fixture is Assertions {
     uint40 internal constant START = 1_000_000;
-    uint32 internal constant AUCTION = 1000;
     uint32 internal constant GRACE = 1200;
     uint32 internal constant SLASHABLE = 3600;
     uint32 internal constant ACCEPTANCE = 600;
     uint32 internal constant MIN_HOLD = 120;
     uint32 internal constant DURATION = 1 days;
     uint32 internal constant STEPS = 100;
-    uint96 internal constant OPENING_PRICE = 1000;
-    uint96 internal constant HIGHEST_PRICE = 3000;
+    uint96 internal constant PRICE = 3000;
     uint96 internal constant VERIFIER_PRICE = 101;
     // 100 steps of 2 stages and 3 verifiers, and 2.5 % on top.
     uint128 internal constant BUDGET = 646_057;
@@ -116,13 +116,18 @@ abstract contract Fixture is Assertions {
         terms.steps = STEPS;
         terms.threshold = 2;
         terms.deadline = clock() + DURATION;
-        terms.auctionPeriod = AUCTION;
+        terms.samplesPerRecord = 1;
         terms.verifierPrice = VERIFIER_PRICE;
-        terms.openingPrice = OPENING_PRICE;
-        terms.highestPrice = HIGHEST_PRICE;
+        terms.price = PRICE;
         terms.stake = STAKE;
         terms.deposit = DEPOSIT;
         terms.verifiers = verifiers;
+    }
+
+    /// @dev One replica of 2 stages, which is paid at once. Its budget is the same.
+    function soloTerms() internal view returns (Terms memory terms) {
+        terms = defaultTerms();
+        terms.replicas = 1;
     }
 
     /// @dev Returns addresses in ascending order, and remembers their private keys.
@@ -182,6 +187,13 @@ abstract contract Fixture is Assertions {
     function unbond(address account, uint128 amount) internal {
         vm.prank(account);
         vault.unbond(account, amount);
+    }
+
+    /// @dev Takes the rest of an account's stake out of the vault, which takes a slashable period.
+    function keepOnly(address account, uint128 stake) internal {
+        unbond(account, BONDED - stake);
+        wait(SLASHABLE);
+        withdraw(account);
     }
 
     function closeJob() internal {
@@ -263,6 +275,33 @@ abstract contract Fixture is Assertions {
         market.closeRound(record, signatures);
     }
 
+    function makeSettlement(uint32 sample, Outcome outcome) internal view returns (Settlement memory) {
+        Sample memory stored = getSample(sample);
+        return Settlement(jobId, sample, stored.worker, stored.steps, outcome);
+    }
+
+    function settle(uint32 sample, Outcome outcome) internal {
+        (, Terms memory terms, ) = market.getJob(jobId);
+        Settlement memory settlement = makeSettlement(sample, outcome);
+        market.settle(settlement, signByAll(terms.verifiers, market.settlementDigest(settlement)));
+    }
+
+    function passAllSamples() internal {
+        uint32 count = getJob().payroll.numSamples;
+        for (uint32 sample = 1; sample <= count; ++sample) settle(sample, Outcome.Passed);
+    }
+
+    function expectRefusedSettlement(Settlement memory settlement, bytes4 selector) internal {
+        bytes[] memory signatures = signByTwo(verifiers, market.settlementDigest(settlement));
+        vm.expectPartialRevert(selector);
+        market.settle(settlement, signatures);
+    }
+
+    function resolve(uint32 sample, bool release) internal {
+        vm.prank(OWNER);
+        market.resolveSample(jobId, sample, release);
+    }
+
     function makeReport(address reporter, LeaseId memory id) internal view returns (Court.Report memory) {
         address key = market.getLease(jobId, id).key;
         return Court.Report(jobId, id, key, reporter, keccak256("false update"), keccak256("evidence"));
@@ -305,13 +344,17 @@ abstract contract Fixture is Assertions {
         vm.warp(block.timestamp + duration);
     }
 
-    function getJob() internal view returns (Market.Job memory job) {
+    function getJob() internal view returns (Job memory job) {
         (job, , ) = market.getJob(jobId);
     }
 
     function getSlot(uint16 slot) internal view returns (Market.Slot memory) {
         (, , Market.Slot[] memory slots) = market.getJob(jobId);
         return slots[slot];
+    }
+
+    function getSample(uint32 sample) internal view returns (Sample memory) {
+        return market.listSamples(jobId, sample, 1)[0];
     }
 
     function getAccount(address account) internal view returns (StakeVault.Account memory stored) {
@@ -326,5 +369,12 @@ abstract contract Fixture is Assertions {
         (StakeVault.Account memory stored, uint128 reservedStake) = vault.getAccount(account);
         assertEq(stored.stake, stake, "stake");
         assertEq(reservedStake, reserved, "reserved stake");
+    }
+
+    /// @dev The worker must be the only one with recorded steps in the job.
+    function assertSteps(address worker, StepTotals memory expected) internal view {
+        bytes32 digest = keccak256(abi.encode(expected));
+        assertEq(keccak256(abi.encode(market.getPosition(jobId, worker).steps)), digest, "the worker's steps");
+        assertEq(keccak256(abi.encode(getJob().payroll.steps)), digest, "the job's steps");
     }
 }

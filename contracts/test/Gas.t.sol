@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {Config} from "../libraries/Config.sol";
+import {Bounds, Terms} from "../libraries/JobTerms.sol";
+import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {Outcome, Settlement} from "../libraries/Samples.sol";
 import {Fixture} from "./Fixture.sol";
-import {PoolFixture} from "./PoolFixture.sol";
 import {Vm} from "./Vm.sol";
 
 /// @notice Measures whole transactions: 21,000, the calldata and the call, without any refund. All that comes before
 /// is done in `setUp`, so the storage is as cold as on a chain. Each figure may differ from tests/vectors/gas.json by
 /// one percent. `make gas` writes that file again.
 abstract contract Gas is Fixture {
-    uint256 internal constant RECORD_GAS_LIMIT = 250_000;
+    uint256 internal constant RECORD_GAS_LIMIT = 300_000;
 
     LeaseId internal lease;
     bytes internal prepared;
@@ -67,6 +68,7 @@ contract GasOfJobsTest is Gas {
     /// @dev The tests' chain has no limits on code size. These are the limits of EIP-170 and EIP-3860.
     function test_TheCodeFitsOnARealChain() public view {
         assertTrue(address(market).code.length <= 24_576, "the market's code");
+        assertTrue(vm.getCode("contracts/Pools.sol:Pools").length <= 24_576, "the code of the pools");
         uint256 arguments = abi.encode(defaultConfig()).length;
         assertTrue(vm.getCode("contracts/Court.sol:Court").length + arguments <= 49_152, "the code of the deployment");
     }
@@ -162,66 +164,107 @@ contract GasOfEndingsTest is Gas {
     }
 }
 
-/// @notice `Pools` reads the job through `getJob`, whose gas grows with the slots. This is the largest job of a network.
-contract GasOfTheLargestPoolTest is PoolFixture {
-    // The cap of EIP-7825, less the transaction's own gas, and a reserve for 7 verifiers and 128 stages.
-    uint256 private constant MOST_GAS = 2 ** 24 - 300_000;
-
-    uint64 private _rejected;
-    uint64 private _donatedTo;
+contract GasOfASwarmTest is Gas {
+    bytes private _settlement;
 
     function setUp() public override {
         super.setUp();
-        Terms memory terms = poolTerms();
-        terms.stages = 1;
-        terms.replicas = 512;
-        terms.steps = 512;
-        terms.stake = MIN_STAKE;
-        terms.auctionPeriod = MAX_DURATION;
-
-        _donatedTo = number = open(terms);
-        _useEverySlot(0x10000);
-        closeRound(lastRecord());
-        donate(ACCEPTANCE_FEES);
-
-        _rejected = number = open(terms);
-        fill();
-        postPoolJob();
-
-        number = open(terms);
-        _useEverySlot(0x20000);
-        checkStall();
-        wait(STALL);
+        Terms memory terms = smallTerms();
+        terms.replicas = 2;
+        jobId = post(terms);
+        lease = claim(WORKER, 0);
+        (bool succeeded, ) = address(market).call(encodeRecord(false));
+        assertTrue(succeeded, "first record");
+        prepared = encodeRecord(false);
+        Settlement memory settlement = makeSettlement(1, Outcome.Passed);
+        bytes[] memory signatures = signByAll(verifiers, market.settlementDigest(settlement));
+        _settlement = abi.encodeCall(market.settle, (settlement, signatures));
     }
 
-    function test_TheCodeOfThePoolsFitsOnARealChain() public view {
-        assertTrue(address(pools).code.length <= 24_576, "the code of the pools");
+    function test_RecordWithANewSample() public {
+        measure(address(market), prepared, "swarm record");
     }
 
-    function test_AStalledJobIsClosed() public {
-        pools.checkStall{gas: MOST_GAS}(number);
-        vm.snapshotValue("pools", "close a stalled job of 512 slots", vm.lastCallGas().used);
-        assertEq(getJob().closesAt, clock(), "closed");
+    function test_Settlement() public {
+        measure(address(market), _settlement, "settlement");
+    }
+}
+
+/// @notice The widest job of a network, with the most stages and verifiers, and an account of its own in each slot.
+contract GasOfTheWidestJobTest is Gas {
+    uint16 private constant SLOTS = 256; // `MAX_JOB_SLOTS` in sentinel_market/network/chain/deployer.py
+    uint16 private constant DROPS = 12; // `max_drops` in verifier/rounds/decision.py
+    // The cap of EIP-7825. The market can pass only 63 parts in 64 of its gas to a library.
+    uint256 private constant MOST_GAS = (2 ** 24 * 63) / 64;
+
+    bytes private _withDrops;
+
+    /// @dev The next record closes a sample of a former worker for each slot, and opens as many.
+    function setUp() public override {
+        super.setUp();
+        verifiers = makeSigners(500, 7);
+        Config memory config = defaultConfig();
+        config.bounds = Bounds(128, SLOTS, 1000, DURATION, 0, PRICE, STAKE);
+        deployAndJoin(config);
+        Terms memory terms = smallTerms();
+        terms.stages = 128;
+        terms.replicas = SLOTS / 128;
+        terms.threshold = 7;
+        terms.samplesPerRecord = SLOTS;
+        jobId = post(terms);
+        LeaseId[] memory departed = _claimAndMoveOn(post(terms));
+        RoundRecord memory record = _staffAllSlots(0x10000, 1);
+        record.dropped = record.roster;
+        (bool succeeded, ) = address(market).call(_encode(record));
+        assertTrue(succeeded, "the former workers");
+
+        record = _staffAllSlots(0x20000, 10);
+        prepared = _encode(record);
+        record.dropped = record.faulty = departed;
+        _withDrops = _encode(record);
     }
 
-    function test_ARejectedJobIsPostedAgain() public {
-        vm.prank(ORGANIZER);
-        pools.postJob{gas: MOST_GAS}(_rejected);
+    function test_ARecordWithWorkForEachSlotFits() public {
+        assertTrue(measure(address(market), prepared, "widest record") <= MOST_GAS, "within the cap");
     }
 
-    function test_ARefundThatReadsTheJob() public {
-        vm.prank(FIRST);
-        assertEq(pools.refund{gas: MOST_GAS}(_donatedTo), FIRST_PLEDGE, "refund");
+    function test_ARecordWithTheMostDropsFitsToo() public {
+        assertTrue(measure(address(market), _withDrops, "widest record with drops") <= MOST_GAS, "within the cap");
     }
 
-    /// @dev A slot costs the most gas if a worker of its own has left it, and its price still rises. One stays held.
-    function _useEverySlot(uint160 firstWorker) private {
-        startJob();
-        for (uint16 slot = 0; slot < 512; ++slot) {
-            join(address(firstWorker + slot));
-            claim(address(firstWorker + slot), slot);
+    function test_TheJobIsReadInOneCall() public view {
+        market.getJob{gas: MOST_GAS}(jobId);
+    }
+
+    /// @dev A drop costs the most if it has to reserve the stake again, and to lower the limit of a hot key.
+    function _claimAndMoveOn(bytes32 otherJob) private returns (LeaseId[] memory leases) {
+        leases = new LeaseId[](DROPS);
+        for (uint16 slot = 0; slot < DROPS; ++slot) {
+            address worker = address(uint160(0x30000) + slot);
+            join(worker);
+            setHotKey(worker, HOT_KEY, STAKE);
+            leases[slot] = claim(worker, slot);
+            wait(MIN_HOLD);
+            leaveSlot(worker, leases[slot]);
+            wait(SLASHABLE);
+            vm.prank(worker);
+            market.claimSlot(otherJob, slot, worker);
         }
-        wait(MIN_HOLD);
-        for (uint16 slot = 1; slot < 512; ++slot) leaveSlot(address(firstWorker + slot), LeaseId(slot, 1));
+    }
+
+    function _staffAllSlots(uint160 firstWorker, uint32 steps) private returns (RoundRecord memory record) {
+        record = emptyRecord();
+        record.work = new Work[](SLOTS);
+        record.roster = new LeaseId[](SLOTS);
+        record.cursors = new uint32[](SLOTS);
+        for (uint16 slot = 0; slot < SLOTS; ++slot) {
+            join(address(firstWorker + slot));
+            record.roster[slot] = claim(address(firstWorker + slot), slot);
+            record.work[slot] = Work(slot, record.roster[slot].lease, steps, keccak256("update"));
+        }
+    }
+
+    function _encode(RoundRecord memory record) private view returns (bytes memory) {
+        return abi.encodeCall(market.closeRound, (record, signByAll(verifiers, market.recordDigest(record))));
     }
 }

@@ -1,20 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {Job, Lease} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {RoundRecord} from "../libraries/RoundRecords.sol";
+import {Outcome, Sample, StepTotals} from "../libraries/Samples.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
 import {Assertions} from "./Vm.sol";
 
 /// @notice Plays random actions of all parties, and keeps its own books. An action that is refused just reverts.
+// solhint-disable-next-line max-states-count
 contract Handler is Fixture {
     struct JobBooks {
-        uint256 paid;
+        uint256 paid; // With the burnt pay.
         uint256 fees;
         uint256 refund;
         uint256[2] stageSteps;
+    }
+
+    struct MemberBooks {
+        bool joined;
+        uint256 recorded;
+        uint256 released; // The steps of a single replica, of passed samples, and of the owner's releases.
+        uint256 slots; // The most that it has held at once during its newest reservation.
     }
 
     /// @notice How often each state was reached.
@@ -24,7 +34,12 @@ contract Handler is Fixture {
     address[] private _workers;
     bytes32[] private _jobIds;
     mapping(bytes32 job => JobBooks) private _books;
-    Market.Lease[] private _leases;
+    Lease[] private _leases;
+    mapping(bytes32 job => address[]) private _members;
+    mapping(bytes32 job => mapping(address worker => MemberBooks)) private _memberBooks;
+    /// @dev Whether a record or a slash has named a lease of the account after the end of its reservation.
+    mapping(address worker => bool) private _wasNamedLate;
+    uint256 private _burntPay;
     uint256 private _stakeIn;
     uint256 private _stakeOut;
     uint256 private _seized;
@@ -49,7 +64,7 @@ contract Handler is Fixture {
         _time += uint40(_draw(10) == 0 ? _draw(2 * SLASHABLE) : _draw(100));
         vm.warp(_time);
         jobId = _jobIds[_drawRecent(_jobIds.length, 2)];
-        uint256 choice = _draw(100);
+        uint256 choice = _draw(115);
         if (choice < 9) _post();
         else if (choice < 19) _accept();
         else if (choice < 44) _claim();
@@ -59,15 +74,25 @@ contract Handler is Fixture {
         else if (choice < 82) _replaceVerifiers();
         else if (choice < 85) _close();
         else if (choice < 90) _refund(_jobIds[_draw(_jobIds.length)]);
-        else _moveStake();
+        else if (choice < 100) _moveStake();
+        else if (choice < 112) _settle();
+        else _resolveSome();
     }
 
-    /// @notice Ends everything without any signature, and withdraws. Only the burnt stake may remain.
+    /// @notice Ends everything with the owner's help alone, and withdraws. Only what is burnt may remain.
     function windDown() external {
-        _time += DURATION + GRACE;
+        _time += DURATION + GRACE + SLASHABLE;
         vm.warp(_time);
         bytes32[] memory jobIds = market.listJobs(0, type(uint256).max);
-        for (uint256 i = 0; i < jobIds.length; ++i) _refund(jobIds[i]);
+        for (uint256 i = 0; i < jobIds.length; ++i) {
+            jobId = jobIds[i];
+            uint32 count = getJob().payroll.numSamples;
+            for (uint32 sample = 1; sample <= count; ++sample) {
+                Outcome outcome = getSample(sample).outcome;
+                if (outcome == Outcome.Pending || _isFrozen(outcome)) _resolve(sample);
+            }
+            _refund(jobId);
+        }
         for (uint256 i = 0; i < _accounts.length; ++i) {
             uint128 stake = getAccount(_accounts[i]).stake;
             if (stake > 0) _unbond(_accounts[i], stake);
@@ -85,14 +110,16 @@ contract Handler is Fixture {
     function checkBooks() public view {
         uint256 stakes = 0;
         uint256 balances = 0;
+        uint256 allReserved = 0;
         for (uint256 i = 0; i < _accounts.length; ++i) {
             (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(_accounts[i]);
             stakes += account.stake + account.unbonding;
             balances += account.balance;
-            assertEq(reserved, _expectedReservation(_accounts[i]), "reserved stake = held slots");
+            allReserved += reserved;
+            if (!_wasNamedLate[_accounts[i]]) assertTrue(account.stake >= reserved / 2, "enough for all slashes");
         }
         assertEq(_stakeIn, _stakeOut + _seized + stakes, "stake in = stake out + seized + stake held");
-        assertEq(_seized, _rewards + vault.burnt(), "seized = rewards + burnt");
+        assertEq(_seized + _burntPay, _rewards + vault.burnt(), "seized + burnt pay = rewards + burnt");
         assertEq(
             token.balanceOf(address(vault)),
             stakes + balances + vault.escrow() + vault.burnt(),
@@ -100,7 +127,11 @@ contract Handler is Fixture {
         );
         assertEq(reached["claim without stake"], 0, "claims without stake");
         uint256 unspent = 0;
-        for (uint256 i = 0; i < _jobIds.length; ++i) unspent += _checkJob(_jobIds[i]);
+        for (uint256 i = 0; i < _jobIds.length; ++i) {
+            unspent += _checkJob(_jobIds[i]);
+            allReserved -= _checkMembers(_jobIds[i]);
+        }
+        assertEq(allReserved, 0, "reserved stake = the reservations of all jobs");
         assertEq(vault.escrow(), unspent, "escrow = unspent budgets");
     }
 
@@ -109,7 +140,8 @@ contract Handler is Fixture {
         terms.stages = uint16(1 + _draw(2));
         terms.steps = uint32(1 + _draw(40));
         terms.deadline = uint40(_time + 1 + _draw(4 * SLASHABLE));
-        terms.openingPrice = uint96(_draw(HIGHEST_PRICE));
+        terms.replicas = _draw(4) == 0 ? 1 : 2;
+        terms.price = uint96(1 + _draw(PRICE));
         terms.verifierPrice = uint96(_draw(500));
         terms.stake = MIN_STAKE;
         terms.deposit = uint96(MIN_DEPOSIT + _draw(MIN_DEPOSIT));
@@ -131,8 +163,14 @@ contract Handler is Fixture {
         address sender = _draw(2) == 0 ? worker : HOT_KEY;
         setHotKey(worker, HOT_KEY, uint128(_draw(BONDED)));
         uint16 slot = uint16(_draw(4));
+        MemberBooks storage books = _memberBooks[jobId][worker];
+        if (market.getPosition(jobId, worker).reserved == 0) books.slots = 0;
         vm.prank(sender);
         market.claimSlot(jobId, slot, worker);
+        if (!books.joined) _members[jobId].push(worker);
+        books.joined = true;
+        (, , Market.Slot[] memory slots) = market.getJob(jobId);
+        if (_countHeld(slots, worker) > books.slots) ++books.slots;
         (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(worker);
         if (reserved > account.stake) ++reached["claim without stake"];
         _leases.push(getSlot(slot).newest);
@@ -148,8 +186,8 @@ contract Handler is Fixture {
     }
 
     function _record() private {
-        Market.Lease memory lease = _drawLease();
-        (Market.Job memory job, Terms memory terms, ) = market.getJob(jobId);
+        Lease memory lease = _drawLease();
+        (Job memory job, Terms memory terms, ) = market.getJob(jobId);
         uint256 stage = lease.id.slot % terms.stages;
         uint32 steps = _draw(6) == 0 ? job.stepsLeft[stage] : uint32(_draw(12));
         RoundRecord memory record = payRecord(lease.id, steps);
@@ -159,14 +197,17 @@ contract Handler is Fixture {
 
         uint256 due = 0;
         if (record.dropped.length > 0 && !lease.dropped) {
-            bool isPaid = lease.earned + lease.price * steps > 0;
+            bool isPaid = lease.earned + steps > 0;
             if (record.faulty.length > 0 || !isPaid) due = _cap(lease.worker, terms.deposit);
             else ++reached["deposit kept"];
         }
+        _noteIfLate(lease.worker);
         _closeAndBook(record);
         _seized += due;
         if (due > 0) ++reached["deposit burnt"];
         _books[jobId].stageSteps[stage] += steps;
+        _memberBooks[jobId][lease.worker].recorded += steps;
+        if (terms.replicas == 1) _memberBooks[jobId][lease.worker].released += steps;
 
         ++reached["record"];
         if (record.last) ++reached["last record"];
@@ -182,27 +223,87 @@ contract Handler is Fixture {
         uint256 feesBefore = balanceOf(COORDINATOR);
         (, Terms memory terms, ) = market.getJob(jobId);
         market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
+        _bookPay(balancesBefore, feesBefore);
+    }
+
+    function _settle() private {
+        uint32 number = _drawSample();
+        Sample memory sample = getSample(number);
+        if (_draw(3) == 0) {
+            _endJob();
+            _refund(jobId);
+        }
+        Outcome outcome = Outcome(1 + _draw(4));
+        uint256 balancesBefore = _sumBalances();
+        uint256 feesBefore = balanceOf(COORDINATOR);
+        settle(number, outcome);
+        _bookPay(balancesBefore, feesBefore);
+        if (outcome == Outcome.Passed) _memberBooks[jobId][sample.worker].released += sample.steps;
+        if (outcome == Outcome.Spoiled) {
+            (, Terms memory terms, ) = market.getJob(jobId);
+            _books[jobId].paid += terms.price * sample.steps;
+            _burntPay += terms.price * sample.steps;
+            ++reached["pay burnt"];
+        }
+        if (_books[jobId].refund > 0) ++reached["settlement after a refund"];
+    }
+
+    function _resolveSome() private {
+        uint32 number = _drawSample();
+        _endJob();
+        if (getJob().payroll.steps.held > 0) _time += SLASHABLE;
+        vm.warp(_time);
+        _resolve(number);
+        ++reached["decision of the owner"];
+    }
+
+    function _resolve(uint32 number) private {
+        Sample memory sample = getSample(number);
+        bool release = _draw(2) == 0;
+        uint256 balancesBefore = _sumBalances();
+        uint256 feesBefore = balanceOf(COORDINATOR);
+        resolve(number, release);
+        _bookPay(balancesBefore, feesBefore);
+        if (release) _memberBooks[jobId][sample.worker].released += sample.steps;
+    }
+
+    function _endJob() private {
+        if (_time < getJob().endsAt) _closeAndBook(lastRecord());
+    }
+
+    function _noteIfLate(address worker) private {
+        if (market.getPosition(jobId, worker).reserved == 0) _wasNamedLate[worker] = true;
+    }
+
+    function _bookPay(uint256 balancesBefore, uint256 feesBefore) private {
         uint256 fee = balanceOf(COORDINATOR) - feesBefore;
         _books[jobId].fees += fee;
         _books[jobId].paid += _sumBalances() - balancesBefore - fee;
     }
 
     function _leave() private {
-        Market.Lease memory lease = _drawLease();
+        Lease memory lease = _drawLease();
         leaveSlot(lease.worker, lease.id);
     }
 
     function _slash() private {
-        Market.Lease memory lease = _drawLease();
+        Lease memory lease = _drawLease();
+        if (_draw(3) == 0) _endJob();
         (, Terms memory terms, ) = market.getJob(jobId);
         (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(lease.worker);
-        if (account.stake > reserved && _draw(2) == 0) _unbond(lease.worker, account.stake - reserved);
-        uint256 due = _cap(lease.worker, terms.stake / 2);
+        if (account.stake > reserved && _draw(4) != 0) _unbond(lease.worker, account.stake - reserved);
+        _noteIfLate(lease.worker);
+        uint256 due = (terms.stake * _memberBooks[jobId][lease.worker].slots) / 2;
+        if (_wasNamedLate[lease.worker]) due = _cap(lease.worker, due);
+        if (market.getPosition(jobId, lease.worker).steps.held > 0) ++reached["slash with held pay"];
+        uint256 feesBefore = balanceOf(COORDINATOR);
         uint256 balancesBefore = _sumBalances();
         uint256 unbondingBefore = getAccount(lease.worker).unbonding;
         sendSlash(encodeSlash(makeReport(terms.verifiers[_draw(3)], lease.id), only(verifiers[_draw(3)])));
         _seized += due;
-        _rewards += _sumBalances() - balancesBefore;
+        uint256 reward = 2 * (due / 10);
+        _rewards += reward;
+        _bookPay(balancesBefore + reward, feesBefore);
         ++reached["slash"];
         if (getAccount(lease.worker).unbonding < unbondingBefore) ++reached["slash of unbonding stake"];
     }
@@ -264,10 +365,20 @@ contract Handler is Fixture {
     }
 
     /// @dev Also makes the lease's job the present one.
-    function _drawLease() private returns (Market.Lease memory) {
-        Market.Lease memory claimed = _leases[_drawRecent(_leases.length, 3)];
+    function _drawLease() private returns (Lease memory) {
+        Lease memory claimed = _leases[_drawRecent(_leases.length, 3)];
         jobId = claimed.job;
         return market.getLease(jobId, claimed.id);
+    }
+
+    /// @dev Also makes the sample's job the present one. It prefers a recent job with held or frozen pay.
+    function _drawSample() private returns (uint32) {
+        for (uint256 i = _leases.length; i > 0 && i + 8 > _leases.length; --i) {
+            jobId = _leases[i - 1].job;
+            StepTotals memory steps = getJob().payroll.steps;
+            if (steps.held + steps.frozen > 0) break;
+        }
+        return uint32(1 + _draw(getJob().payroll.numSamples));
     }
 
     function _drawRecent(uint256 length, uint256 window) private returns (uint256) {
@@ -280,22 +391,62 @@ contract Handler is Fixture {
     }
 
     function _checkJob(bytes32 id) private view returns (uint256 unspent) {
-        (Market.Job memory job, Terms memory terms, ) = market.getJob(id);
+        (Job memory job, Terms memory terms, ) = market.getJob(id);
         JobBooks memory books = _books[id];
         unspent = job.budget - books.paid - books.fees - books.refund;
         if (job.refunded) assertEq(unspent, 0, "budget = paid + fees + refund");
+        uint256 undecided = job.payroll.steps.held + job.payroll.steps.frozen;
+        assertTrue(unspent >= undecided * terms.price, "the escrow covers the held and the frozen pay");
+        assertEq(_sumSteps(job.payroll.steps), books.stageSteps[0] + books.stageSteps[1], "each step has one state");
+        assertEq(job.refund, books.refund, "refund");
         assertEq(job.paid, books.paid, "paid");
         assertTrue(job.closesAt <= terms.deadline, "closes by the deadline");
         assertTrue(books.stageSteps[0] <= terms.steps && books.stageSteps[1] <= terms.steps, "steps of a stage");
     }
 
-    function _expectedReservation(address account) private view returns (uint256 total) {
-        for (uint256 i = 0; i < _leases.length; ++i) {
-            if (_leases[i].worker != account) continue;
-            if (market.getLease(_leases[i].job, _leases[i].id).endsAt <= block.timestamp) continue;
-            (, Terms memory terms, ) = market.getJob(_leases[i].job);
-            total += terms.stake;
+    function _checkMembers(bytes32 id) private view returns (uint256 reserved) {
+        if (_members[id].length == 0) return 0;
+        (Job memory job, , Market.Slot[] memory slots) = market.getJob(id);
+        Sample[] memory samples = market.listSamples(id, 1, job.payroll.numSamples);
+        for (uint256 i = 0; i < _members[id].length; ++i) {
+            Market.Position memory position = market.getPosition(id, _members[id][i]);
+            MemberBooks memory books = _memberBooks[id][position.worker];
+            assertEq(_sumSteps(position.steps), books.recorded, "an account's steps");
+            assertEq(position.steps.released, books.released, "no release without a pass or the owner");
+            _checkSamples(samples, position);
+            bool isAtRisk = position.steps.held > 0 || _countHeld(slots, position.worker) > 0;
+            if (isAtRisk || position.reserved != 0) {
+                uint256 stake = id == _jobIds[0] ? STAKE : MIN_STAKE;
+                assertEq(position.reserved, books.slots * stake, "slots and held pay reserve stake");
+            }
+            reserved += position.reserved;
         }
+    }
+
+    function _checkSamples(Sample[] memory samples, Market.Position memory position) private pure {
+        uint256 held = 0;
+        uint256 frozen = 0;
+        for (uint256 i = 0; i < samples.length; ++i) {
+            if (samples[i].worker != position.worker) continue;
+            if (samples[i].outcome == Outcome.Pending) held += samples[i].steps;
+            if (_isFrozen(samples[i].outcome)) frozen += samples[i].steps;
+        }
+        assertEq(position.steps.held, held, "held pay = pending samples");
+        assertEq(position.steps.frozen, frozen, "frozen pay = failed and damaged samples");
+    }
+
+    function _countHeld(Market.Slot[] memory slots, address worker) private pure returns (uint256 count) {
+        for (uint256 i = 0; i < slots.length; ++i) {
+            if (!slots[i].vacant && slots[i].newest.worker == worker) ++count;
+        }
+    }
+
+    function _sumSteps(StepTotals memory steps) private pure returns (uint256) {
+        return steps.held + steps.released + steps.frozen + steps.burnt + steps.returned;
+    }
+
+    function _isFrozen(Outcome outcome) private pure returns (bool) {
+        return outcome == Outcome.Failed || outcome == Outcome.Damaged;
     }
 
     function _sumBalances() private view returns (uint256 total) {
@@ -337,10 +488,10 @@ contract InvariantsTest is Assertions {
     }
 
     function test_RandomHistoriesReachTheDeepStates() public {
-        for (uint256 seed = 0; seed < 1100; ++seed) {
+        for (uint256 seed = 0; seed < 1500; ++seed) {
             try _handler.act(seed) {} catch {}
         }
-        string[15] memory states = [
+        string[19] memory states = [
             "slot claimed again",
             "record",
             "last record",
@@ -354,13 +505,17 @@ contract InvariantsTest is Assertions {
             "slash",
             "slash of unbonding stake",
             "job ended by a removal",
+            "slash with held pay",
+            "pay burnt",
+            "settlement after a refund",
+            "decision of the owner",
             "job closed early",
             "refund after pay"
         ];
         for (uint256 i = 0; i < states.length; ++i) {
             vm.snapshotValue("reached", states[i], _handler.reached(states[i]));
-            assertTrue(_handler.reached(states[i]) > 0, states[i]);
         }
+        for (uint256 i = 0; i < states.length; ++i) assertTrue(_handler.reached(states[i]) > 0, states[i]);
         _handler.checkBooks();
         _handler.windDown();
     }

@@ -3,9 +3,11 @@ pragma solidity ^0.8.28;
 
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
+import {Job} from "../libraries/JobStates.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
+import {Payroll} from "../Payroll.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
@@ -61,7 +63,7 @@ contract DeploymentTest is Fixture {
 
 contract PostingTest is Fixture {
     function test_PostingFixesTheTermsAndCollectsTheBudget() public {
-        (Market.Job memory job, Terms memory terms, Market.Slot[] memory slots) = market.getJob(jobId);
+        (Job memory job, Terms memory terms, Market.Slot[] memory slots) = market.getJob(jobId);
         assertEq(keccak256(abi.encode(terms)), keccak256(abi.encode(defaultTerms())), "terms");
         assertEq(job.submitter, SUBMITTER, "submitter");
         assertEq(job.budget, BUDGET, "budget");
@@ -109,14 +111,12 @@ contract PostingTest is Fixture {
         terms.replicas = 1;
         terms.stake = 2 * STAKE + 1;
         _expectRefused(terms, "stake", terms.stake, [uint256(MIN_STAKE), 2 * STAKE]);
-        terms.openingPrice = HIGHEST_PRICE + 1;
-        _expectRefused(terms, "openingPrice", terms.openingPrice, [uint256(0), HIGHEST_PRICE]);
-        terms.highestPrice = 10_001;
-        _expectRefused(terms, "highestPrice", 10_001, [uint256(1), 10_000]);
+        terms.price = 10_001;
+        _expectRefused(terms, "price", 10_001, [uint256(1), 10_000]);
         terms.verifierPrice = 10_001;
         _expectRefused(terms, "verifierPrice", 10_001, [uint256(0), 10_000]);
-        terms.auctionPeriod = 2 * DURATION + 1;
-        _expectRefused(terms, "auctionPeriod", terms.auctionPeriod, [uint256(0), 2 * DURATION]);
+        terms.samplesPerRecord = 9;
+        _expectRefused(terms, "samplesPerRecord", 9, [uint256(1), 8]);
         terms.deadline = START + 2 * DURATION + 1;
         _expectRefused(terms, "deadline", terms.deadline, [uint256(START + 1), START + 2 * DURATION]);
         terms.steps = 1001;
@@ -130,8 +130,8 @@ contract PostingTest is Fixture {
     function test_TheStakeIsBoundedByTheSlotsPayAboveTheMinimum() public {
         Terms memory terms = defaultTerms();
         terms.replicas = 3;
-        terms.stake = 34 * HIGHEST_PRICE + 1;
-        _expectRefused(terms, "stake", terms.stake, [uint256(MIN_STAKE), 34 * HIGHEST_PRICE]);
+        terms.stake = 34 * PRICE + 1;
+        _expectRefused(terms, "stake", terms.stake, [uint256(MIN_STAKE), 34 * PRICE]);
         terms.steps = 1;
         terms.stake = MIN_STAKE - 1;
         _expectRefused(terms, "stake", terms.stake, [uint256(MIN_STAKE), MIN_STAKE]);
@@ -185,18 +185,16 @@ contract AcceptanceTest is Fixture {
         jobId = offer(terms);
     }
 
-    function test_TheAcceptancePaysTheFeesOnceAndStartsTheAuction() public {
+    function test_TheAcceptancePaysTheStartFeesOnce() public {
         assertEq(getJob().budget, BUDGET + FEES, "budget");
         assertEq(getJob().newestRecord, jobId, "first parent");
         wait(ACCEPTANCE - 1);
-        assertEq(getSlot(0).price, OPENING_PRICE, "price before the acceptance");
         closeRound(emptyRecord());
         closeRound(emptyRecord());
         for (uint256 i = 0; i < 3; ++i) assertEq(balanceOf(verifiers[i]), START_FEE, "start fee");
-        assertEq(balanceOf(COORDINATOR), STORAGE_FEE + 30, "coordinator");
+        assertEq(balanceOf(COORDINATOR), 30, "coordinator");
         assertEq(getJob().acceptedAt, clock(), "accepted at");
         assertEq(getJob().closesAt, START + DURATION, "closes at");
-        assertEq(getSlot(0).price, OPENING_PRICE, "price at the acceptance");
     }
 
     function test_NoSlotIsClaimedBeforeTheAcceptance() public {
@@ -231,8 +229,15 @@ contract AcceptanceTest is Fixture {
     function test_AnIdleJobCostsItsFees() public {
         closeRound(emptyRecord());
         closeJob();
-        assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
+        assertEq(balanceOf(SUBMITTER), BUDGET + STORAGE_FEE, "refund");
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
+    }
+
+    function test_TheStorageFeeIsPaidAsTheStepsAreRecorded() public {
+        closeRound(emptyRecord());
+        LeaseId memory id = claim(WORKER, 0);
+        for (uint256 i = 0; i < 10; ++i) closeRound(payRecord(id, 1));
+        assertEq(balanceOf(COORDINATOR), 30 + STORAGE_FEE / 10, "a tenth, rounded once");
     }
 }
 
@@ -273,6 +278,9 @@ contract IdleJobsTest is Fixture {
         wait(MIN_HOLD);
         leaveSlot(WORKER, third);
         assertEq(getJob().closesAt, clock() + 1 days, "after leaving");
+        wait(10);
+        closeRound(dropRecord(third));
+        assertEq(getJob().closesAt, clock() + 1 days - 10, "after a drop of the lease that has left");
     }
 
     function test_TheEndOfALeaseDoesNotReopenAClosedJob() public {
@@ -288,7 +296,7 @@ contract ClosingTest is Fixture {
         vm.expectEmit();
         emit Market.JobClosed(jobId, START);
         vm.expectEmit();
-        emit Market.JobRefunded(jobId, BUDGET);
+        emit Payroll.JobRefunded(jobId, BUDGET, true);
         closeJob();
         assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
         assertEq(market.listJobs(0, 100).length, 0, "listed jobs");
@@ -359,7 +367,8 @@ contract ClosingTest is Fixture {
         wait(1);
         expectRefusedRecord(payRecord(id, 10), Market.JobHasEnded.selector);
         market.refundJob(jobId);
-        assertEq(balanceOf(SUBMITTER), BUDGET - 13_030 - 325, "the budget without pay and fee");
+        assertEq(balanceOf(SUBMITTER), BUDGET - 31_515 - 787, "the budget without pay and fee");
+        passAllSamples();
         assertEq(vault.escrow(), 0, "escrow");
     }
 }

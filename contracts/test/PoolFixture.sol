@@ -18,9 +18,9 @@ abstract contract PoolFixture is Fixture {
     uint32 internal constant MAX_DURATION = 30 days;
     uint96 internal constant START_FEE = 400;
     uint96 internal constant STORAGE_FEE = 777;
-    // Three start fees with 2.5 % on top, and the storage fee.
-    uint128 internal constant ACCEPTANCE_FEES = 2007;
-    uint128 internal constant TARGET = BUDGET + ACCEPTANCE_FEES;
+    // Three start fees with 2.5 % on top.
+    uint128 internal constant ACCEPTANCE_FEES = 1230;
+    uint128 internal constant TARGET = BUDGET + ACCEPTANCE_FEES + STORAGE_FEE;
     uint128 internal constant MIN_PLEDGE = 1000;
     // No share of a refund is a whole number with these pledges.
     uint128 internal constant FIRST_PLEDGE = 400_009;
@@ -42,7 +42,6 @@ abstract contract PoolFixture is Fixture {
         Config memory config = defaultConfig();
         config.bounds.maxDuration = MAX_DURATION;
         config.bounds.maxSteps = 100_000;
-        config.bounds.maxSlots = 512;
         deployAndJoin(config);
         pools = _deployPools();
         addBacker(FIRST);
@@ -58,7 +57,7 @@ abstract contract PoolFixture is Fixture {
     }
 
     function poolTerms() internal view returns (Terms memory terms) {
-        terms = defaultTerms();
+        terms = soloTerms();
         terms.deadline = JOB_DURATION;
         terms.startFee = START_FEE;
         terms.storageFee = STORAGE_FEE;

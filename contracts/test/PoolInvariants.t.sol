@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {Job} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Market} from "../Market.sol";
+import {Outcome} from "../libraries/Samples.sol";
 import {Pools} from "../Pools.sol";
 import {PoolFixture} from "./PoolFixture.sol";
 import {Assertions} from "./Vm.sol";
@@ -16,6 +17,7 @@ contract PoolHandler is PoolFixture {
         uint256 refunded; // The shares of the full pool.
         uint256 acceptedJobs;
         mapping(address backer => uint256) pledged;
+        mapping(address backer => uint256) received;
     }
 
     /// @notice How often each state was reached.
@@ -56,11 +58,13 @@ contract PoolHandler is PoolFixture {
         else if (choice < 72) closeAsOrganizer();
         else if (choice < 73) _replaceVerifiers();
         else if (choice < 78) _donate();
+        else if (choice < 80) _resolveAll();
         else if (choice < 86) _collect();
         else _refund(_draw(5));
     }
 
     /// @notice Without the organizer and the verifiers, a stranger ends every job, and every backer is refunded.
+    /// @dev The owner decides the held pay.
     function windDown() external {
         uint64 count = pools.poolCount();
         // The first check may only renew an old note.
@@ -73,6 +77,8 @@ contract PoolHandler is PoolFixture {
         }
         for (uint64 each = 1; each <= count; ++each) {
             _select(each);
+            _refund(_draw(5));
+            _resolveAll();
             for (uint256 i = 0; i < 5; ++i) {
                 Pools.Pledge memory own = pools.getPledge(number, _backers[i]);
                 if (own.amount != 0 && !own.settled) _refund(i);
@@ -104,6 +110,7 @@ contract PoolHandler is PoolFixture {
     function _open() private {
         Terms memory terms = poolTerms();
         terms.stages = uint16(1 + _draw(2));
+        terms.replicas = uint16(1 + _draw(2));
         terms.steps = uint32(10 + _draw(2000));
         terms.deadline = uint40(1 + _draw(JOB_DURATION));
         terms.stake = MIN_STAKE;
@@ -145,10 +152,20 @@ contract PoolHandler is PoolFixture {
 
     function _closeAndBook(RoundRecord memory record) private {
         uint256 earlier = _sumEarnings();
-        (Market.Job memory job, Terms memory terms, ) = market.getJob(jobId);
+        (Job memory job, Terms memory terms, ) = market.getJob(jobId);
         market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
         _books[number].spent += _sumEarnings() - earlier;
         if (job.rounds == 0) ++_books[number].acceptedJobs;
+    }
+
+    function _resolveAll() private {
+        if (jobId == 0) return;
+        uint256 earlier = _sumEarnings();
+        uint32 count = getJob().payroll.numSamples;
+        for (uint32 sample = 1; sample <= count; ++sample) {
+            if (getSample(sample).outcome == Outcome.Pending) resolve(sample, _draw(2) == 0);
+        }
+        _books[number].spent += _sumEarnings() - earlier;
     }
 
     function _checkStall() private {
@@ -200,13 +217,17 @@ contract PoolHandler is PoolFixture {
                 ++reached["pledge taken back"];
                 return;
             }
-            // A donation between two refunds enlarges only the later ones.
-            if (amount < ((pool.target - books.spent) * pledged) / pool.target) ++reached["wrong refund"];
-            uint256 most = ((pool.target - books.spent) * pledged) / pool.target + books.donated + 4;
-            if (amount > most) ++reached["wrong refund"];
             books.refunded += amount;
+            books.received[_backers[i]] += amount;
+            uint256 total = books.received[_backers[i]];
+            // A donation between two refunds enlarges only the later ones.
+            uint256 share = ((pool.target - books.spent) * pledged) / pool.target;
+            if (total > share + books.donated + 4) ++reached["wrong refund"];
+            if (_holdsPay()) ++reached["advance"];
+            else if (total < share) ++reached["wrong refund"];
             ++reached[books.acceptedJobs == 0 ? "refund without a job" : "refund after a job"];
-        } catch {
+        } catch (bytes memory reason) {
+            if (_holdsPay() && bytes4(reason) == Pools.NothingToRefund.selector) return;
             if (isDue) ++reached["blocked refund"];
         }
     }
@@ -216,11 +237,15 @@ contract PoolHandler is PoolFixture {
         return _seed % bound;
     }
 
+    function _holdsPay() private view returns (bool) {
+        return jobId != 0 && getJob().payroll.steps.held != 0;
+    }
+
     /// @dev The rule for refunds, from the job's state and the time alone.
     function _mayRefund(Pools.Pool memory pool) private view returns (bool) {
         if (pool.pledged != pool.target) return true;
         if (pool.job != 0) {
-            Market.Job memory job = getJob();
+            Job memory job = getJob();
             if (_time < (job.claimed ? job.endsAt : job.closesAt)) return false;
         }
         return _books[number].acceptedJobs != 0 || _time >= pool.closesAt + 1 days;
@@ -241,8 +266,8 @@ contract PoolHandler is PoolFixture {
         assertTrue(pledged <= pool.target, "pledges within the target");
         assertTrue(books.acceptedJobs <= 1, "at most one accepted job");
         if (pool.job != 0) {
-            (Market.Job memory job, , ) = market.getJob(pool.job);
-            if (!job.refunded) escrow = job.budget - books.spent;
+            (Job memory job, , ) = market.getJob(pool.job);
+            if (!job.refunded) escrow = job.budget - books.spent - job.refund;
         }
         uint256 held = token.balanceOf(address(pool.account)) + balanceOf(address(pool.account)) + escrow;
         assertEq(pledged + books.donated, books.spent + books.refunded + held, "in = pay + fees + refunds + held");
@@ -292,9 +317,10 @@ contract PoolInvariantsTest is Assertions {
         }
         _handler.checkBooks();
         _handler.windDown();
-        string[9] memory states = [
+        string[10] memory states = [
             "opened",
             "posted",
+            "advance",
             "pledge taken back",
             "posted again",
             "steps noted",

@@ -3,6 +3,7 @@ pragma solidity ^0.8.28;
 
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
+import {Job} from "../libraries/JobStates.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
@@ -247,7 +248,7 @@ contract PoolJobTest is PoolChecks {
         pools.postJob(number);
         postPoolJob();
 
-        (Market.Job memory job, Terms memory posted, ) = market.getJob(jobId);
+        (Job memory job, Terms memory posted, ) = market.getJob(jobId);
         Terms memory terms = poolTerms();
         terms.deadline = clock() + JOB_DURATION;
         assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
@@ -346,7 +347,6 @@ contract PoolJobTest is PoolChecks {
 
     function test_AJobThatSpendsItsWholeBudgetLeavesRefundsOfNothing() public {
         startJob();
-        wait(AUCTION);
         closeRound(payRecord(claim(WORKER, 0), STEPS));
         closeRound(payRecord(claim(RIVAL, 1), STEPS));
         closeRound(lastRecord());
@@ -378,8 +378,8 @@ contract PoolJobTest is PoolChecks {
         number = open(terms);
         startJob();
         closeAsOrganizer();
-        assertEq(sumEarnings(), 80_750_000, "the fees of the verifiers and the coordinator");
-        assertRefunds(BUDGET);
+        assertEq(sumEarnings(), 30_750_000, "the fees of the verifiers and the coordinator");
+        assertRefunds(BUDGET + terms.storageFee);
     }
 
     function test_OthersMayBringTheRefundBackFirst() public {
@@ -468,7 +468,6 @@ contract PoolJobTest is PoolChecks {
         pledge(THIRD, WALLET);
         postPoolJob();
         closeRound(emptyRecord());
-        wait((seed >> 128) % (2 * AUCTION));
         closeRound(payRecord(claim(WORKER, 0), steps % (STEPS + 1)));
         closeRound(payRecord(claim(RIVAL, 1), uint32((seed >> 160) % (STEPS + 1))));
         donate(donation);
@@ -503,6 +502,52 @@ contract PoolJobTest is PoolChecks {
             assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
         }
         assertEq(token.balanceOf(poolAccount()), 0, "what remains in the pool");
+    }
+}
+
+/// @notice Each test starts after the end of a pool's swarm, which holds the pay of three samples.
+contract PoolAdvancesTest is PoolChecks {
+    function setUp() public override {
+        super.setUp();
+        Terms memory terms = poolTerms();
+        terms.replicas = 2;
+        number = open(terms);
+        startJob();
+        LeaseId memory lease = claim(WORKER, 0);
+        for (uint32 i = 0; i < 3; ++i) closeRound(payRecord(lease, 11 + i));
+        closeRound(lastRecord());
+    }
+
+    function test_AnEarlyRefundLosesNothingOfLaterReturns() public {
+        uint256 early = refund(FIRST);
+        assertEq(early, (uint256(getJob().refund) * FIRST_PLEDGE) / TARGET, "the advance");
+        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
+        slash(LeaseId(0, 1));
+        uint256 total = early + refund(FIRST);
+        assertEq(total, (uint256(getJob().refund) * FIRST_PLEDGE) / TARGET, "the whole share");
+        assertTrue(total > early && pools.getPledge(number, FIRST).settled, "a second and final refund");
+        assertEq(total + refund(SECOND) + refund(THIRD), getJob().refund, "all refunds");
+    }
+
+    function testFuzz_AdvancesChangeNobodysShare(uint256 seed) public {
+        address[3] memory backers = [FIRST, SECOND, THIRD];
+        wait(SLASHABLE);
+        for (uint32 sample = 1; sample <= 3; ++sample) {
+            seed = uint256(keccak256(abi.encode(seed)));
+            refund(backers[seed % 3]);
+            resolve(sample, (seed >> 128) % 2 == 0);
+        }
+        uint256 left = TARGET - sumEarnings();
+        uint256 pledges = TARGET;
+        for (uint256 i = 0; i < 3; ++i) {
+            uint256 pledged = pools.getPledge(number, backers[i]).amount;
+            uint256 share = (left * pledged) / pledges;
+            refund(backers[i]);
+            assertEq(token.balanceOf(backers[i]), WALLET - pledged + share, "as without any advance");
+            left -= share;
+            pledges -= pledged;
+        }
+        assertEq(token.balanceOf(poolAccount()) + vault.escrow() + getPool().advanced, 0, "what remains");
     }
 }
 

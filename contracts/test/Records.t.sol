@@ -1,25 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {JobStates} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {StepTotals} from "../libraries/Samples.sol";
 import {Market} from "../Market.sol";
+import {Payroll} from "../Payroll.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract RecordsTest is Fixture {
     function test_ARecordPaysWorkerAllVerifiersAndCoordinator() public {
+        jobId = post(soloTerms());
         RoundRecord memory record = payRecord(claim(WORKER, 0), 10);
         bytes[] memory signatures = signRecord(record);
         vm.expectEmit();
-        emit StakeVault.Credited(jobId, WORKER, 10 * OPENING_PRICE);
+        emit StakeVault.Credited(jobId, WORKER, 10 * PRICE);
         vm.prank(STRANGER);
         market.closeRound(record, signatures);
-        assertEq(balanceOf(WORKER), 10 * OPENING_PRICE, "worker");
+        assertEq(balanceOf(WORKER), 10 * PRICE, "worker");
         for (uint256 i = 0; i < 3; ++i) assertEq(balanceOf(verifiers[i]), 10 * VERIFIER_PRICE, "verifier");
-        assertEq(balanceOf(COORDINATOR), 325, "coordinator");
-        assertEq(getJob().paid, 13_030, "paid");
-        assertEq(vault.escrow(), BUDGET - 13_030 - 325, "escrow");
+        assertEq(balanceOf(COORDINATOR), 825, "coordinator");
+        assertEq(getJob().paid, 33_030, "paid");
+        assertEq(vault.escrow(), 2 * BUDGET - 33_030 - 825, "escrow");
+        assertSteps(WORKER, StepTotals(0, 10, 0, 0, 0));
     }
 
     function test_RecordsFormAChainThatLeadsBackByBlock() public {
@@ -50,20 +55,20 @@ contract RecordsTest is Fixture {
         expectRefusedRecord(winner, Market.WrongParent.selector);
     }
 
-    function test_AnEndedLeaseIsPaidAtItsOwnPrice() public {
+    function test_AnEndedLeaseIsPaid() public {
+        jobId = post(soloTerms());
         LeaseId memory first = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, first);
-        wait(AUCTION);
         closeRound(_payBoth(first, claim(RIVAL, 0), 10));
-        assertEq(balanceOf(WORKER), 10 * OPENING_PRICE, "the worker that left");
-        assertEq(balanceOf(RIVAL), 10 * HIGHEST_PRICE, "its successor");
+        assertEq(balanceOf(WORKER), 10 * PRICE, "the worker that left");
+        assertEq(balanceOf(RIVAL), 10 * PRICE, "its successor");
     }
 
     function test_ALeaseThatDoesNotExistIsRefused() public {
         claim(WORKER, 0);
-        expectRefusedRecord(payRecord(LeaseId(0, 2), 1), Market.UnknownLease.selector);
-        expectRefusedRecord(dropRecord(LeaseId(1, 1)), Market.UnknownLease.selector);
+        expectRefusedRecord(payRecord(LeaseId(0, 2), 1), JobStates.UnknownLease.selector);
+        expectRefusedRecord(dropRecord(LeaseId(1, 1)), JobStates.UnknownLease.selector);
     }
 
     function test_NoListOfARecordIsLongerThanTheJobHasSlots() public {
@@ -77,14 +82,15 @@ contract RecordsTest is Fixture {
     function test_ReplicasShareTheStepsOfTheirStage() public {
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 2);
-        expectRefusedRecord(_payBoth(first, second, STEPS / 2 + 1), Market.TooManySteps.selector);
-        expectRefusedRecord(_payBoth(first, first, STEPS / 2 + 1), Market.TooManySteps.selector);
+        expectRefusedRecord(_payBoth(first, second, STEPS / 2 + 1), Payroll.TooManySteps.selector);
+        expectRefusedRecord(_payBoth(first, first, STEPS / 2 + 1), Payroll.TooManySteps.selector);
         closeRound(_payBoth(first, second, STEPS / 2));
-        expectRefusedRecord(payRecord(first, 1), Market.TooManySteps.selector);
+        expectRefusedRecord(payRecord(first, 1), Payroll.TooManySteps.selector);
         closeRound(payRecord(claim(WORKER, 1), STEPS));
     }
 
     function test_VerifiersArePaidOnceForAStepOfAllStages() public {
+        jobId = post(soloTerms());
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 1);
         closeRound(payRecord(first, 10));
@@ -95,15 +101,15 @@ contract RecordsTest is Fixture {
     }
 
     function test_TheFeeDoesNotDependOnTheRounds() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         for (uint256 i = 0; i < 10; ++i) closeRound(payRecord(id, 1));
-        assertEq(balanceOf(COORDINATOR), 325, "as for ten steps in one round");
+        assertEq(balanceOf(COORDINATOR), 825, "as for ten steps in one round");
     }
 
-    function testFuzz_TheBudgetCoversAllStepsAtTheHighestPrice(uint16 price, uint16 verifierPrice, uint8 split) public {
-        Terms memory terms = defaultTerms();
-        terms.highestPrice = 1 + (price % 10_000);
-        terms.openingPrice = terms.highestPrice;
+    function testFuzz_TheBudgetCoversAllSteps(uint16 price, uint16 verifierPrice, uint8 split, bool isSwarm) public {
+        Terms memory terms = isSwarm ? defaultTerms() : soloTerms();
+        terms.price = 1 + (price % 10_000);
         terms.verifierPrice = verifierPrice % 10_000;
         terms.stake = MIN_STAKE;
         terms.startFee = verifierPrice;
@@ -115,6 +121,7 @@ contract RecordsTest is Fixture {
         closeRound(_payBoth(first, second, STEPS - (split % STEPS)));
         closeRound(lastRecord());
         market.refundJob(jobId);
+        passAllSamples();
         assertEq(balanceOf(SUBMITTER), 0, "refund");
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
     }

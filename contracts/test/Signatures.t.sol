@@ -3,6 +3,7 @@ pragma solidity ^0.8.28;
 
 import {Court} from "../Court.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {Outcome, Settlement} from "../libraries/Samples.sol";
 import {Market} from "../Market.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
@@ -10,7 +11,7 @@ import {Fixture} from "./Fixture.sol";
 contract SignaturesTest is Fixture {
     uint256 private constant CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141;
 
-    /// @dev The Python package eth-account computed both digests from the types in sentinel_market/protocol/market.py.
+    /// @dev The Python package eth-account computed these digests from the types in sentinel_market/protocol/market.py.
     function test_DigestsAreThoseOfAnotherImplementation() public {
         RoundRecord memory record;
         record.job = bytes32(uint256(1));
@@ -35,6 +36,9 @@ contract SignaturesTest is Fixture {
         vm.etch(fixedAddress, address(market).code);
         bytes32 digest = Market(fixedAddress).recordDigest(record);
         assertEq(digest, 0x595fe3c3b1f6fc3422196d923e2f323d1d5e30203a578ecca74568c0c1994307, "record");
+        Settlement memory settlement = Settlement(bytes32(uint256(1)), 2, address(3), 5, Outcome.Damaged);
+        digest = Market(fixedAddress).settlementDigest(settlement);
+        assertEq(digest, 0xf5fe0cc7ab6878b0eea520ba8a88064b146dd5ca8308b896f2433dcf9e2be7eb, "settlement");
         vm.etch(fixedAddress, address(court).code);
         Court.Report memory report = Court.Report(
             bytes32(uint256(1)),

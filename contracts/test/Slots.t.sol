@@ -4,34 +4,32 @@ pragma solidity ^0.8.28;
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
+import {Reservations} from "../Reservations.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract SlotsTest is Fixture {
-    function test_AClaimReservesStakeAndFixesPriceAndKey() public {
+    function test_AClaimReservesStakeAndFixesTheKey() public {
         setHotKey(WORKER, HOT_KEY, STAKE);
-        wait(AUCTION / 4);
+        wait(250);
         vm.expectEmit();
-        emit Market.SlotClaimed(jobId, WORKER, LeaseId(3, 1), HOT_KEY, 1500);
+        emit Reservations.SlotClaimed(jobId, WORKER, LeaseId(3, 1), HOT_KEY);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 3, WORKER);
         setHotKey(WORKER, STRANGER, STAKE);
-        wait(AUCTION);
         Market.Slot memory slot = getSlot(3);
         assertTrue(!slot.vacant, "taken");
-        assertEq(slot.price, 1500, "the slot's price");
-        assertEq(slot.newest.price, 1500, "the lease's price");
         assertEq(slot.newest.key, HOT_KEY, "key");
         assertStake(WORKER, BONDED, STAKE);
-        assertEq(slot.newest.claimedAt, START + AUCTION / 4, "claimed at");
+        assertEq(slot.newest.claimedAt, START + 250, "claimed at");
         assertEq(market.listHeldLeases(WORKER)[0].id.slot, 3, "listed for the worker");
     }
 
     function test_OnlyAVacantSlotOfTheJobCanBeClaimed() public {
-        vm.expectPartialRevert(Market.UnknownSlot.selector);
+        vm.expectPartialRevert(Reservations.UnknownSlot.selector);
         claim(WORKER, 4);
         claim(WORKER, 0);
-        vm.expectPartialRevert(Market.SlotTaken.selector);
+        vm.expectPartialRevert(Reservations.SlotTaken.selector);
         claim(RIVAL, 0);
     }
 
@@ -40,56 +38,9 @@ contract SlotsTest is Fixture {
         terms.allowedWorkers = new address[](2);
         terms.allowedWorkers[1] = WORKER;
         jobId = post(terms);
-        vm.expectPartialRevert(Market.WorkerNotAllowed.selector);
+        vm.expectPartialRevert(Reservations.WorkerNotAllowed.selector);
         claim(RIVAL, 0);
         claim(WORKER, 0);
-    }
-
-    function test_ThePriceRisesLinearlyToTheHighest() public {
-        assertEq(getSlot(0).price, OPENING_PRICE, "at the start");
-        wait(AUCTION - 1);
-        assertEq(getSlot(0).price, HIGHEST_PRICE - 2, "just before the end");
-        wait(2);
-        assertEq(getSlot(0).price, HIGHEST_PRICE, "after the end");
-    }
-
-    function test_WithoutAnAuctionThePriceIsTheHighest() public {
-        Terms memory terms = defaultTerms();
-        terms.auctionPeriod = 0;
-        jobId = post(terms);
-        assertEq(getSlot(0).price, HIGHEST_PRICE, "price");
-    }
-
-    function test_ThePriceRisesOnlyWhileTheSlotIsVacant() public {
-        wait(100);
-        LeaseId memory id = claim(WORKER, 0);
-        wait(5000);
-        leaveSlot(WORKER, id);
-        id = claim(WORKER, 0);
-        assertEq(id.lease, 2, "lease");
-        assertEq(getSlot(0).price, 1200, "claiming again neither lowers nor raises the price");
-        wait(5000);
-        closeRound(dropRecord(id));
-        wait(50);
-        claim(RIVAL, 0);
-        assertEq(getSlot(0).price, 1300, "the auction goes on after a drop");
-    }
-
-    function testFuzz_ThePriceNeverFalls(uint16 firstWait, uint16 secondWait, uint32 auctionPeriod) public {
-        Terms memory terms = defaultTerms();
-        terms.auctionPeriod = auctionPeriod % DURATION;
-        jobId = post(terms);
-        wait(firstWait);
-        LeaseId memory id = claim(WORKER, 0);
-        uint96 firstPrice = getSlot(0).price;
-        wait(MIN_HOLD);
-        leaveSlot(WORKER, id);
-        wait(secondWait);
-        uint96 secondPrice = getSlot(0).price;
-        assertTrue(
-            OPENING_PRICE <= firstPrice && firstPrice <= secondPrice && secondPrice <= HIGHEST_PRICE,
-            "in order"
-        );
     }
 
     function test_OnlyTheWorkerLeavesAndOnlyOnce() public {
@@ -98,10 +49,10 @@ contract SlotsTest is Fixture {
         vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
         leaveSlot(SUBMITTER, id);
         vm.expectEmit();
-        emit Market.SlotLeft(jobId, WORKER, id);
+        emit Reservations.SlotLeft(jobId, WORKER, id);
         leaveSlot(WORKER, id);
         assertTrue(getSlot(0).vacant, "vacant");
-        vm.expectPartialRevert(Market.LeaseHasEnded.selector);
+        vm.expectPartialRevert(Reservations.LeaseHasEnded.selector);
         leaveSlot(WORKER, id);
     }
 
@@ -109,22 +60,25 @@ contract SlotsTest is Fixture {
         wait(MIN_HOLD);
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD - 1);
-        vm.expectPartialRevert(Market.TooEarlyToLeave.selector);
+        vm.expectPartialRevert(Reservations.TooEarlyToLeave.selector);
         leaveSlot(WORKER, id);
         closeJob();
         leaveSlot(WORKER, id);
     }
 
-    function test_StakeServesTheNextClaimAtOnce() public {
+    function test_TheStakeOfASingleReplicaServesTheNextClaimAtOnce() public {
         unbond(WORKER, BONDED - 2 * STAKE);
+        bytes32 swarm = jobId;
+        claim(WORKER, 0);
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
-        claim(WORKER, 1);
         vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
-        claim(WORKER, 2);
+        claim(WORKER, 1);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         assertStake(WORKER, 2 * STAKE, STAKE);
         assertEq(market.listHeldLeases(WORKER).length, 1, "held");
+        jobId = swarm;
         claim(WORKER, 2);
         assertStake(WORKER, 2 * STAKE, 2 * STAKE);
     }
@@ -137,6 +91,16 @@ contract SlotsTest is Fixture {
         assertStake(WORKER, BONDED, 0);
     }
 
+    function test_PruningKeepsWhatIsStillHeld() public {
+        RoundRecord memory record = dropRecord(claim(WORKER, 0));
+        jobId = post(defaultTerms());
+        claim(WORKER, 0);
+        closeRound(record);
+        claim(WORKER, 1);
+        assertEq(market.listHeldLeases(WORKER).length, 2, "held");
+        assertStake(WORKER, BONDED - DEPOSIT, 2 * STAKE);
+    }
+
     function test_AnAccountHoldsABoundedNumberOfSlots() public {
         vm.prank(WORKER);
         vault.deposit(10 * BONDED);
@@ -147,7 +111,7 @@ contract SlotsTest is Fixture {
         closeRound(dropRecord(LeaseId(0, 1)));
         claim(WORKER, 0);
         jobId = post(defaultTerms());
-        vm.expectPartialRevert(Market.TooManySlots.selector);
+        vm.expectPartialRevert(Reservations.TooManySlots.selector);
         claim(WORKER, 0);
     }
 }
@@ -159,28 +123,31 @@ contract DropsTest is Fixture {
         RoundRecord memory record = dropRecord(id);
         bytes[] memory signatures = signRecord(record);
         vm.expectEmit();
-        emit Market.WorkerDropped(jobId, WORKER, id, DEPOSIT);
+        emit Reservations.WorkerDropped(jobId, WORKER, id, DEPOSIT);
         market.closeRound(record, signatures);
         closeRound(dropRecord(id));
-        assertStake(WORKER, BONDED - DEPOSIT, STAKE);
+        assertStake(WORKER, BONDED - DEPOSIT, 2 * STAKE);
+        assertTrue(!getSlot(1).vacant, "the other lease");
         assertEq(vault.burnt(), DEPOSIT, "burnt");
         assertEq(vault.escrow(), BUDGET, "escrow");
         assertEq(claim(WORKER, 0).lease, 2, "the worker returns");
     }
 
     function test_APaidLeaseLosesOnlyItsSlot() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         closeRound(payRecord(id, 1));
         RoundRecord memory record = dropRecord(id);
         bytes[] memory signatures = signRecord(record);
         vm.expectEmit();
-        emit Market.WorkerDropped(jobId, WORKER, id, 0);
+        emit Reservations.WorkerDropped(jobId, WORKER, id, 0);
         market.closeRound(record, signatures);
         assertTrue(getSlot(0).vacant && getSlot(0).newest.dropped && !getSlot(0).newest.burnt, "only dropped");
         assertStake(WORKER, BONDED, 0);
     }
 
     function test_ThePayOfTheDroppingRecordSavesTheDeposit() public {
+        jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
         RoundRecord memory record = dropRecord(id);
         record.work = payRecord(id, 1).work;
@@ -193,23 +160,30 @@ contract DropsTest is Fixture {
         closeRound(payRecord(id, 29));
         closeRound(payRecord(id, 1));
         closeRound(faultRecord(id));
-        assertEq(getSlot(0).newest.earned, 30 * OPENING_PRICE, "earned");
+        assertEq(getSlot(0).newest.earned, 30 * PRICE, "earned");
         assertTrue(getSlot(0).newest.burnt, "burnt");
-        assertStake(WORKER, BONDED - DEPOSIT, 0);
+        assertStake(WORKER, BONDED - DEPOSIT, STAKE);
     }
 
     function test_OnlyTheMarkedLeaseOfARecordIsFaulty() public {
+        jobId = post(soloTerms());
+        LeaseId memory unpaid = claim(SUBMITTER, 0);
+        closeRound(dropRecord(unpaid));
         LeaseId memory honest = claim(WORKER, 0);
         LeaseId memory cheat = claim(RIVAL, 1);
         closeRound(payRecord(honest, 1));
         closeRound(payRecord(cheat, 1));
-        RoundRecord memory record = faultRecord(cheat);
+        // A mark without a drop does nothing, also for a later record in the same transaction.
+        RoundRecord memory record = faultRecord(honest);
+        record.dropped = dropRecord(unpaid).dropped;
+        closeRound(record);
+        record = faultRecord(cheat);
         record.dropped = new LeaseId[](2);
         record.dropped[0] = honest;
         record.dropped[1] = cheat;
         closeRound(record);
         assertStake(WORKER, BONDED, 0);
-        assertStake(RIVAL, BONDED - DEPOSIT, 0);
+        assertStake(RIVAL, BONDED - DEPOSIT, STAKE);
     }
 
     function test_ADropIsFinalButLeavesTheLeaseSlashable() public {

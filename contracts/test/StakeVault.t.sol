@@ -203,17 +203,18 @@ contract CurrencyTest is Fixture {
         token.refuse(verifiers[0]);
         LeaseId memory id = claim(WORKER, 0);
         closeRound(payRecord(id, 10));
+        passAllSamples();
         slash(id);
         closeRound(lastRecord());
         market.refundJob(jobId);
-        assertEq(withdraw(verifiers[1]), 10 * VERIFIER_PRICE, "a verifier's pay");
+        assertEq(withdraw(verifiers[1]), 5 * VERIFIER_PRICE, "a verifier's pay");
 
         vm.expectPartialRevert(OddToken.BlockedAccount.selector);
         withdraw(WORKER);
         vm.prank(WORKER);
         vault.setRecipient(STRANGER);
         withdraw(WORKER);
-        assertEq(token.balanceOf(STRANGER), 10 * OPENING_PRICE, "the way out");
+        assertEq(token.balanceOf(STRANGER), 10 * PRICE, "the way out");
     }
 
     function test_TheFaucetHasALimit() public {

@@ -2,5 +2,5 @@
 
 `updates.py` falsifies published tensors, and `lazy.py` skips work. `cheat.py` applies both to an in-process pipeline,
 for benchmarks and the tests. `completions.py` falsifies GRPO's samples, and `trainers.py` cheats in a real worker.
-`swarm.py` has the cheats of a swarm, and `verifiers.py` has lazy verifiers.
+`swarm.py` has the cheats of a swarm, `weights.py` makes true steps cheap, and `verifiers.py` has lazy verifiers.
 """

@@ -10,10 +10,8 @@ from typing import Any, cast
 from sentinel_market.engine.values.codecs.gradients import digest_block_sums
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.participant import Participant
-from sentinel_market.protocol.market import RoundRecord, Work
 from sentinel_market.protocol.messages import (
     AuditMessage,
-    LinkMessage,
     Message,
     UpdateMessage,
     VoteMessage,
@@ -57,10 +55,7 @@ class ForwardOnly(StepChecker):
 
 
 class PicksCheapest(StepChecker):
-    """Replays only the cheapest updates. In a swarm, `pick_shortest` must choose its draws.
-
-    Otherwise those are GRPO's steps without a gradient, or a pipeline's first stage.
-    """
+    """Replays only GRPO's steps without a gradient, or a pipeline's first stage. In a swarm, it is honest."""
 
     def replay(self, claim: SignedStepClaim, **options: Any) -> AuditResult:
         return super().replay(claim, **options) if self._is_cheap(claim) else _UNSEEN
@@ -73,18 +68,13 @@ class PicksCheapest(StepChecker):
         return claim.stage == 0
 
 
-def pick_shortest(record: RoundRecord, draws: list[Work]) -> list[Work]:
-    """Return as many of a swarm's paid updates as were drawn, but those with the fewest steps."""
-    return sorted(record.work, key=lambda work: work.steps)[: len(draws)]
-
-
 def copy_messages(copier: Participant, messages: Iterable[Message]) -> None:
-    """Sign another verifier's records, and post its proofs and links: as they are, and under the copier's account."""
+    """Sign another verifier's records, and post its proofs: as they are, and under the copier's account."""
     copies: list[Message] = []
     for message in messages:
         if isinstance(message, VoteMessage):
             copies.append(message.model_copy(update={"signature": sign_record(copier, message.record)}))
-        elif isinstance(message, AuditMessage | LinkMessage):
+        elif isinstance(message, AuditMessage):
             copies += [message, message.model_copy(update={"verifier": copier.account})]
     for copy in copies:
         with suppress(RequestRefusedError):

@@ -3,6 +3,7 @@
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. Workers have home links. Four verifiers have the workers' machine, with a larger disk
 and a gigabit link. The coordinator's link is not limited. The slowest jobs set the longest deadline, a year.
+The network does not slash on GPUs.
 """
 
 from __future__ import annotations
@@ -12,7 +13,16 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from lab.bench.swarm_price import GIGABIT, LONGEST_DEADLINE, SEQ_LEN, ideal_seconds, make_scaling_request
+from lab.bench.swarm_price import (
+    GIGABIT,
+    HELD_PAY_COLUMNS,
+    LONGEST_DEADLINE,
+    SEQ_LEN,
+    VERIFIER_DISK_BYTES,
+    describe_held_pay,
+    ideal_seconds,
+    make_scaling_request,
+)
 from lab.harness.tables import print_table
 from sentinel_market.estimates.hardware import MAX_BYTES
 from sentinel_market.estimates.memory import choose_memory_plan
@@ -55,7 +65,7 @@ def make_large_request(name: str, machine: Machine | None = None, **options: Any
     request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **settings | options)
     members = market_of(machine, num_workers=REPLICAS)
     defaults, [first] = ShareOptions(), members.list_online("verifier")
-    server = first.machine.model_copy(update=GIGABIT | {"disk_bytes": 2 * 10**12})
+    server = first.machine.model_copy(update=GIGABIT | {"disk_bytes": VERIFIER_DISK_BYTES})
     verifiers = [
         first.model_copy(update={"account": "0x" + str(9 - number) * 40, "machine": server})
         for number in range(defaults.countersignatures + 2)
@@ -64,7 +74,7 @@ def make_large_request(name: str, machine: Machine | None = None, **options: Any
         request.market,
         online=(*verifiers, *members.list_online("worker")),
         admitted=tuple(listing.account for listing in verifiers),
-        slashing_classes=tuple(compute_class.id for compute_class in server.classes),
+        slashing_classes=(),
         countersignatures=defaults.countersignatures,
         test_token=False,
     )
@@ -159,6 +169,7 @@ def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
         f"{quoted.hours / 24:.1f}",
         f"${quoted.price:,.0f}",
         f"{quoted.price / cards_rent(plan):.2f}",
+        *describe_held_pay(request, plan),
     ]
 
 
@@ -173,13 +184,15 @@ def main() -> None:
         for compute_class, deadline in _CLASSES:
             request = make_large_request(name, compute_class=compute_class, **deadline)
             rows.append([name, compute_class, *_describe_job(request, plan_job(request))])
+        default = make_large_request(name)
+        rows.append([name, "default", *_describe_job(default, plan_job(default))])
         control = make_large_request(name, compute_class="native", round_seconds=1800, **LONGEST_DEADLINE)
         try:
             rows.append([name, "native, control", *_describe_job(control, plan_job(control))])
         except ConfigError as refusal:
             print(f"{name} is refused with rounds of 30 minutes: {refusal}\n")
     columns = ("tokens x steps in a round", "round", "kept of resident", "storage plan, TB", "days", "price")
-    print_table(("model", "class", *columns, "price over the cards' rent"), rows)
+    print_table(("model", "class", *columns, "price over the cards' rent", *HELD_PAY_COLUMNS), rows)
 
 
 if __name__ == "__main__":

@@ -3,9 +3,10 @@
 Each kind of job runs once on a real chain and coordinator, with a tiny model and scripted workers. It names an honest
 verifier, as the control, and the five lazy ones. After each record, the benchmark reads the submitter's notes, the
 job's page and `/metrics`. A delay counts the records after the one by which the first missing proof was to be sent:
-its own record, or in a swarm the one that is a lag later.
+its own record, or in a swarm the fourth after the record that has closed the sample.
 
 With one stage and no GRPO, all steps cost the same. The verifier that picks the cheapest is then honest.
+A swarm's samples are secret, so no count of proofs could show a verifier that prefers short updates.
 """
 
 from __future__ import annotations
@@ -25,19 +26,17 @@ from urllib.request import urlopen
 
 import torch
 
-from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest, copy_messages, pick_shortest
+from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest, copy_messages
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.participant import Participant
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import RoundRecord, Work
 from sentinel_market.protocol.messages import Signed, sign_message
+from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.utils.text import short_address
-from sentinel_market.verification.draw import list_draws
 from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
@@ -60,7 +59,7 @@ _SETTLE_SECONDS: Final = 5
 JOBS: Final[dict[str, dict[str, Any]]] = {
     "single": {"num_audits": 25, "rounds": replace(ROUNDS, steps=8)},
     "pipeline": {"num_audits": 25, "stages": 2},
-    "swarm": {"num_audits": 6, "replicas": 4, "local_steps": 2},
+    "swarm": {"samples_per_record": 4, "replicas": 4, "local_steps": 2},
     "grpo": {
         "num_audits": 25,
         "corpus": digits_corpus(),
@@ -105,7 +104,7 @@ class JobOnMarket(ScriptedJob):
         return self
 
     def run_round(self) -> None:
-        """Train until the next record. Half of a swarm's workers are slow, so their updates are cheaper to audit."""
+        """Train until the next record. Half of a swarm's workers are slow."""
         for plan in self.snapshot.plan.replicas:
             if self.spec.is_swarm:
                 self.train(replica=plan.replica, local_steps=1 + plan.members[0].slot % 2, settle=False)
@@ -130,8 +129,8 @@ class JobOnMarket(ScriptedJob):
         source = CheckpointSource(self.members[HONEST].coordinator, self.id, self.spec)
         return [source.rebuild(stage, reversed(self.market.records(self.id))) for stage in self._stages]
 
-    def finish_draws(self) -> None:
-        """Give the verifiers time to replay all updates of the newest record."""
+    def finish_samples(self) -> None:
+        """Give the verifiers time to replay the samples that the newest record has closed."""
         for _ in range(self.spec.parallelism.replicas + 1):
             self._poll(0.0)
 
@@ -182,25 +181,19 @@ def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[obj
     job = JobOnMarket(market, model, **JOBS[kind])
     history = JobHistory(market.chain, market.client, job.id)
 
-    def choose_draws(
-        spec: JobSpec, record: RoundRecord, block_hash: str, *, verifier: str, **inputs: Any
-    ) -> list[Work]:
-        draws = list_draws(spec, record, block_hash, verifier=verifier, **inputs)
-        return pick_shortest(record, draws) if verifier == job.members[CHEAPEST].account else draws
-
     shown_at: dict[tuple[str, str], int] = {}
-    with patch("testbed.scripted_job.JOB", job.id), patch("verifier.audits.draws.list_draws", choose_draws):
+    with patch("testbed.scripted_job.JOB", job.id):
         job.start()
-        for _ in range(7 if job.spec.is_swarm else 4):
+        for _ in range(9 if job.spec.is_swarm else 4):
             job.run_round()
             time.sleep(_SETTLE_SECONDS)
             for warning in list_warnings(market, history):
                 shown_at.setdefault(warning, history.job.rounds)
-        job.finish_draws()
+        job.finish_samples()
     history.refresh()
 
-    lag = job.spec.verification.lag if job.spec.is_swarm else 0
-    unmet = [duty for duty in history.ledger.list_duties(history.convicted) if duty.proven < duty.owed]
+    lag = MAX_RECORDS_BEHIND if job.spec.is_swarm else 0
+    unmet = [duty for duty in history.ledger.list_duties(history.samples, history.accounts) if duty.proven < duty.owed]
     for name, member in job.members.items():
         (tally,) = (tally for tally in history.audits if tally.verifier == member.account)
         first_missed = min((duty.record for duty in unmet if duty.verifier == member.account), default=0)

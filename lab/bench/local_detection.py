@@ -1,4 +1,4 @@
-"""Late in a job with local steps, which cheats does the EMA check find without any draw?
+"""Late in a job with local steps, which cheats does the EMA check find without any random audit?
 
 Eight workers at speeds from 1 to 1/4 train honestly once (`local_rounds`). In each trial, two of them lie from a late
 round on. As in a verifier, one of a round's flags is chosen at random and replayed. A cheat is found if its update is
@@ -31,7 +31,6 @@ from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.node.estimates.swarm import SwarmWorkload
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MIN_PROBED_ROWS
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.verification import ema_check, own_rows
@@ -223,31 +222,6 @@ def print_time_shares() -> None:
             measured_share = seconds / workload.probing_seconds(spec)
         share = workload.count_rounds(spec) * seconds / workload.working_seconds(spec)
         print(f"{name} ({spec.model.name}): {share:.1%} of the time, for {measured_share:.0%} of the rounds")
-        covered = measured_share * simulate_spare_rounds(spec, workload)
-        print(f"  With the default draws, the metric has time in {covered:.0%} of the rounds.")
-
-
-def simulate_spare_rounds(spec: JobSpec, workload: SwarmWorkload, num_rounds: int = 20_000) -> float:
-    """Return the share of the rounds in which the open draws leave time for the metric, by `OpenDraws`' rule."""
-    job_rounds, replicas, lag = workload.count_rounds(spec), spec.parallelism.replicas, spec.verification.lag
-    num_draws = spec.verification.num_audits * replicas
-    replay_seconds = workload.drawn_seconds(spec) / num_draws
-    free_seconds = workload.stepping_seconds(spec) / job_rounds - workload.merge_seconds(replicas)
-    generator = random.Random(0)
-    open_draws: list[int] = []  # The round of each.
-    num_spare, replayed_seconds = 0, 0.0
-    for number in range(num_rounds):
-        open_draws += [number for _ in range(replicas) if generator.random() < num_draws / job_rounds / replicas]
-        is_spare = all(drawn + lag > number + place for place, drawn in enumerate(open_draws, start=1))
-        num_spare += is_spare
-        replayed_seconds += free_seconds - is_spare * workload.probing_seconds(spec)
-        # The vote waits for a draw that has reached the lag.
-        while open_draws and (replayed_seconds >= replay_seconds or open_draws[0] + lag <= number + 1):
-            replayed_seconds = max(0.0, replayed_seconds - replay_seconds)
-            del open_draws[0]
-        if not open_draws:
-            replayed_seconds = 0.0
-    return num_spare / num_rounds
 
 
 def main() -> None:

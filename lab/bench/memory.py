@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -45,7 +44,7 @@ from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
@@ -62,7 +61,8 @@ _ROLES: Final = {"worker": _WORKER, "verifier": VERIFIER, "judge": _JUDGE}
 _SAMPLE_SECONDS: Final = 0.02
 _SAMPLES_PER_LISTING: Final = 25  # Listing a program's children costs far more than a sample.
 _PATIENCE_SECONDS: Final = 900
-_STEPS: Final = 100
+_STEPS: Final = 10
+"""With so few steps, the first update closes its sample, and is replayed at once."""
 
 
 def private_bytes(pid: int) -> int:
@@ -149,7 +149,7 @@ def _map_no_file() -> None:
 
 
 def _pause_replay_for_second_merge() -> None:
-    """Make the verifier draw every update, and pause its first replay until a merge with trials is done."""
+    """Pause the verifier's first replay until a merge with trials is done."""
     is_paused, has_merged = threading.Event(), threading.Event()
     merges: list[Callable[..., Merge]] = [merge_round]
 
@@ -169,7 +169,6 @@ def _pause_replay_for_second_merge() -> None:
         has_merged.set()
         return result
 
-    patch("verifier.audits.draws.list_draws", lambda _spec, record, *_, **__: record.work).start()
     patch.object(DeviceLock, "yield_turn", yield_turn).start()
     patch("verifier.rounds.swarm.merge_round", merge).start()
 
@@ -197,8 +196,7 @@ def make_job(layers: int, width: int) -> JobSpec:
         "batch_size": 32,
         "microbatch_size": 32,
     }
-    spec = make_spec(model, rounds=rounds, num_audits=_STEPS, replicas=2, **training)
-    return replace(spec, verification=VerificationSection(num_audits=_STEPS, lag=2))
+    return make_spec(model, rounds=rounds, replicas=2, **training)
 
 
 def main() -> None:

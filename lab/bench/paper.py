@@ -26,15 +26,14 @@ CASES: Final = {
     "control": "the verifier without random audits and without the EMA check",
 }
 _FIGURE_CASES: Final = ("clean", "undefended", "ema")
-_NUM_AUDITS: Final = 4
 
 
 def start_run(case: str, setup: Setup, directory: Path) -> Run:
     """Return the job of one of the `CASES`. A verifier keeps its files in the directory."""
     if case in ("clean", "undefended"):
         return UnverifiedRun(replace(setup, has_cheats=case == "undefended"))
-    num_audits = _NUM_AUDITS if case == "audits" else 0
-    return VerifiedRun(replace(setup, num_audits=num_audits, has_ema_check=case != "control"), directory / case)
+    setup = replace(setup, replays_samples=case == "audits", has_ema_check=case != "control")
+    return VerifiedRun(setup, directory / case)
 
 
 def train_side_by_side(runs: Mapping[str, Run], *, seconds: float) -> None:

@@ -29,7 +29,7 @@ from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.participant import Participant
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
     Signed,
@@ -55,14 +55,14 @@ class Setup:
 
     Attributes:
         rounds: Its length, if all replicas were merged in each round.
-        num_audits: The random audits of each slot, on average.
+        replays_samples: If False, the verifier runs no random audit, and so releases no pay.
         has_ema_check: If False, the verifier's EMA check raises no flag.
     """
 
     stages: int = 4
     replicas: int = 8
     rounds: int = 64
-    num_audits: int = 0
+    replays_samples: bool = True
     has_cheats: bool = True
     has_ema_check: bool = True
     seed: int = 0
@@ -95,7 +95,6 @@ class Setup:
                 eval_sequences=256,
             ),
             parallelism=ParallelismSection(stages=self.stages, replicas=self.replicas),
-            verification=VerificationSection(num_audits=self.num_audits),
             rounds=RoundsSection(steps=1, timeout_seconds=600, checkpoint_steps=2 * self.replicas),
             compute_class=native_class(Devices(), threads=1),
         ).checked()
@@ -238,7 +237,6 @@ class VerifiedRun(Run):
             rounds=self.spec.rounds,
             stages=setup.stages,
             replicas=setup.replicas,
-            num_audits=setup.num_audits,
             seed=setup.seed,
             **asdict(self.spec.training),
         )
@@ -255,6 +253,8 @@ class VerifiedRun(Run):
             patches.enter_context(mock.patch("verifier.steps.checker.audit_claim", self._count_replay))
             if not self.setup.has_ema_check:
                 patches.enter_context(mock.patch("verifier.steps.checker.run_ema_check", _flag_nothing))
+            if not self.setup.replays_samples:
+                patches.enter_context(mock.patch("verifier.audits.reservoir.Reservoir.closed", []))
             if not job.verifiers:
                 job.start()
             self._replace_dropped()

@@ -2,19 +2,17 @@
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. The simulation takes the quote's times of single steps, transfers and merges, and
-plays out the rounds, the replicas' shares, the draws and the verifier's queue. The coordinator's link is not limited.
+plays out the rounds, the replicas' shares, the samples and the verifier's queue. The coordinator's link has no limit.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import random
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from statistics import fmean
 from typing import Any, Final
 
 from lab.bench.price_table import llama_config, make_job_request
@@ -23,17 +21,21 @@ from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, shard_rows
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.network.hosting.options import ShareOptions
-from sentinel_market.node.estimates.deterrence import relies_on_slash
 from sentinel_market.node.estimates.machines import memory_plans
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.samples import pay_wait_seconds, settling_seconds
+from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND, MAX_SAMPLE_SECONDS, SAMPLES_PER_JOB
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.listings import on_worker
 from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.plan import DataShape
+from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import estimate_job, estimate_rent
 from testbed.machines import MACHINES, market_of
@@ -49,8 +51,9 @@ CONFIGS: Final = {
 GIGABIT: Final = {"uplink": 10**9, "max_downlink": 10**9, "round_trip_ms": 20}
 LONGEST_DEADLINE: Final[dict[str, Any]] = {"deadline_hours": 365 * 24}
 """The option of a job that could not end within a year if only an eighth of its workers came."""
+VERIFIER_DISK_BYTES: Final = 20 * 10**12
+HELD_PAY_COLUMNS: Final = ("samples per record", "stake", "wait for pay", "settling", "verifier's disk")
 _SEQUENCES: Final = 5000 * 16 * 32
-_NUM_SEEDS: Final = 5
 _PAPER: Final = {"replicas": 16, "batch_size": 32}
 
 
@@ -59,10 +62,10 @@ def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **o
 
     Args:
         link: The changes to the home link of `MACHINES`, for workers and verifiers.
-        verifier_gb: A verifier's main memory. It has eight times as much disk, and the workers' GPU.
+        verifier_gb: A verifier's main memory. It has a large disk, and the workers' GPU.
     """
     worker = MACHINES["24gb"].model_copy(update=link)
-    verifier = worker.model_copy(update={"host_bytes": verifier_gb * 10**9, "disk_bytes": 8 * verifier_gb * 10**9})
+    verifier = worker.model_copy(update={"host_bytes": verifier_gb * 10**9, "disk_bytes": VERIFIER_DISK_BYTES})
     market = market_of(worker, num_workers=176)
     first, defaults = market.list_online("verifier")[0], ShareOptions()
     first = first.model_copy(update={"machine": verifier.model_copy(update={"classes": first.machine.classes})})
@@ -199,28 +202,35 @@ class Simulation:
 
     Attributes:
         verifier_seconds: The time in which the verifier replays, checks and merges updates.
+        settling_seconds: The time from the job's end to its last settlement.
+        pay_wait_seconds: The longest time from the start of a sample's first update to its settlement.
     """
 
     seconds: float
     num_rounds: int
+    num_samples: int
     verifier_seconds: float
+    settling_seconds: float
+    pay_wait_seconds: float
 
 
-def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> float:
-    """Return the duration from `simulate`."""
-    return simulate(plan, seed, lag=lag).seconds
+@dataclass(frozen=True)
+class _OpenSample:
+    opened_steps: int
+    started_at: float
+    opened_at: float
+    replay_seconds: float
 
 
-def simulate(plan: JobPlan, seed: int, *, lag: int | None = None) -> Simulation:
-    """Play out a swarm with random audits and the plan's workers. With a `lag` of 0, each audit holds its record.
+def simulate(plan: JobPlan) -> Simulation:
+    """Play out a swarm with the plan's workers, who keep their slots.
 
     Flags, evaluations and checkpoint uploads are left out.
     """
-    spec, workload, generator = plan.spec, plan.workload, random.Random(seed)
+    spec, workload = plan.spec, plan.workload
     assert isinstance(workload, SwarmWorkload)
     training, shape = spec.training, spec.parallelism
     size, bits = training.batch_size, training.bits
-    lag = spec.verification.lag if lag is None else lag
     cards = []
     for worker in plan.workers[:: shape.stages]:
         local_steps = worker.machine.choose_class(spec).training.local_steps
@@ -230,13 +240,14 @@ def simulate(plan: JobPlan, seed: int, *, lag: int | None = None) -> Simulation:
     merging, replaying = workload.merge_seconds(len(cards)), [card.audit_seconds(size) for card in cards]
     recording = replace(workload, parallelism=replace(shape, replicas=len(cards))).record_seconds(size, bits)
     checking = merging + len(cards) * workload.check_seconds(size, bits) + workload.probing_seconds(spec)
-    draws_per_step = spec.verification.num_audits * shape.replicas / training.steps
     shares = [len(spec.remaining_batches(replica, 0)) for replica in range(shape.replicas)]
 
-    # This clock stands still during merges, in which the verifier replays nothing.
-    clock = audited_at = replayed = 0.0
-    num_rounds = 0
-    open_rounds: deque[float] = deque()  # When the draws of each recent record will have been replayed.
+    # This clock stands still during merges, in which the verifier replays nothing. `now` includes them.
+    clock = now = audited_at = replayed = 0.0
+    num_rounds = recorded_steps = 0
+    open_samples: dict[int, _OpenSample] = {}  # The key is the slot, and the oldest sample comes first.
+    open_rounds: deque[float] = deque()  # When the closed samples of each recent record will have been replayed.
+    waits = []
     while any(shares):
         shares.sort(reverse=True)  # The fastest worker gets the replica that is furthest behind.
         steps = list(map(min, fitting, shares))
@@ -244,37 +255,70 @@ def simulate(plan: JobPlan, seed: int, *, lag: int | None = None) -> Simulation:
         complete_after = cards[-1].update_seconds(size, bits, max(steps)) if is_complete else math.inf
         clock += min(spec.rounds.seconds, complete_after)
         clock += recording - merging
-        if lag and len(open_rounds) == lag:
+        if len(open_rounds) == MAX_RECORDS_BEHIND:
             clock = max(clock, open_rounds.popleft())
-        updates = list(zip(steps, replaying, strict=False)) * shape.stages
-        drawn = sum(done * seconds for done, seconds in updates if generator.random() < done * draws_per_step)
-        audited_at = max(clock, audited_at) + drawn
-        replayed += drawn
-        open_rounds.append(audited_at)
-        if not lag:
-            clock = audited_at
+        num_rounds += 1
+        started_at, now = now, clock + num_rounds * merging
+
         for replica, done in enumerate(steps):
             shares[replica] -= done
-        num_rounds += 1
-    return Simulation(clock + num_rounds * merging, num_rounds, replayed + num_rounds * checking)
+            sample = _OpenSample(recorded_steps, started_at, now, shape.stages * done * replaying[replica])
+            for stage in range(shape.stages if done else 0):
+                open_samples.setdefault(replica * shape.stages + stage, sample)
+        recorded_steps += sum(steps)
+
+        closing = _list_ripe(spec, open_samples, recorded_steps, now=now) if any(shares) else list(open_samples)
+        for slot in closing:
+            sample = open_samples.pop(slot)
+            audited_at = max(clock, audited_at) + sample.replay_seconds
+            replayed += sample.replay_seconds
+            waits.append(now - sample.started_at + audited_at - clock)
+        open_rounds.append(audited_at)
+    return Simulation(
+        seconds=now,
+        num_rounds=num_rounds,
+        num_samples=len(waits),
+        verifier_seconds=replayed + num_rounds * checking,
+        settling_seconds=audited_at - clock,
+        pay_wait_seconds=max(waits),
+    )
+
+
+def _list_ripe(spec: JobSpec, samples: dict[int, _OpenSample], recorded_steps: int, *, now: float) -> list[int]:
+    """Return the slots whose samples a record closes for their age."""
+    ripe = []
+    for slot, sample in samples.items():
+        has_steps = (recorded_steps - sample.opened_steps) * SAMPLES_PER_JOB >= spec.training.steps
+        if has_steps or now - sample.opened_at >= MAX_SAMPLE_SECONDS:
+            ripe.append(slot)
+    return ripe[: spec.verification.samples_per_record]
+
+
+def describe_held_pay(request: JobRequest, plan: JobPlan) -> list[str]:
+    """Return the cells of `HELD_PAY_COLUMNS`."""
+    spec = plan.spec
+    stake = plan_terms(plan, request.options, request.market).stake
+    return [
+        str(spec.verification.samples_per_record),
+        f"${stake / 10**TEST_CURRENCY.decimals:,.2f}",
+        f"{pay_wait_seconds(spec) / 3600:,.1f} h",
+        f"{settling_seconds(spec) / 3600:,.1f} h",
+        f"{verifier_disk_bytes(spec) / 1e9:,.0f} GB",
+    ]
 
 
 def _describe_plan(plan: JobPlan) -> list[str]:
     spec, ideal = plan.spec, ideal_seconds(plan)
-    training, audits = spec.training, spec.verification
     memory = memory_plans(spec, plan.workload.verifier, "verifier")[0]
-    simulated = ["", ""]
-    if relies_on_slash(spec):
-        means = (fmean(simulate_seconds(plan, seed, lag=lag) for seed in range(_NUM_SEEDS)) for lag in (None, 0))
-        simulated = [f"{ideal / seconds:.2f}" for seconds in means]
+    simulated = simulate(plan)
     return [
         " and ".join(compute_class.kind for compute_class in spec.classes),
         f"{len(plan.workers)} in {spec.parallelism.stages}",
-        f"{training.batch_size} x {training.local_steps}",
-        "all" if spec.audits_every_step else f"{audits.lag}, {audits.num_audits}",
-        f"{memory.host_bytes / 1e9:.0f}, {verifier_disk_bytes(spec) / 1e9:.0f}",
+        f"{spec.training.batch_size} x {spec.training.local_steps}",
+        f"{memory.host_bytes / 1e9:.0f} GB",
         f"{ideal / plan.seconds:.2f}",
-        *simulated,
+        f"{ideal / simulated.seconds:.2f}",
+        f"{simulated.pay_wait_seconds / 3600:,.1f} h",
     ]
 
 
@@ -313,10 +357,11 @@ def main() -> None:
             f"${rented.price:,.2f}",
             f"{quoted.price / rented.price:.1f}",
         ]
-        rows.append([name, *_describe_plan(plan), quoted, *comparison])
-    columns = ("class", "workers in stages", "batch x local steps", "lag, draws", "verifier's memory, disk in GB")
-    shares = ("kept, quoted", "kept, simulated", "kept without a lag")
-    print_table(("job", *columns, *shares, "quote", "equally fast rented cards", "their rent", "price ratio"), rows)
+        rows.append([name, *_describe_plan(plan), *describe_held_pay(request, plan), quoted, *comparison])
+    columns = ("class", "workers in stages", "batch x local steps", "verifier's memory")
+    checks = ("kept, quoted", "kept, simulated", "longest simulated wait")
+    prices = ("quote", "equally fast rented cards", "their rent", "price ratio")
+    print_table(("job", *columns, *checks, *HELD_PAY_COLUMNS, *prices), rows)
 
 
 if __name__ == "__main__":

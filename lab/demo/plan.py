@@ -93,8 +93,7 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         bits=8,
         activation_bits=8,
         # At the market price of a few CPU minutes, gas and fees would take most of the budget.
-        opening_price=STEP_PRICE,
-        highest_price=STEP_PRICE,
+        price=STEP_PRICE,
         verifier_price="0.03",
         stake=STAKE,
         step_seconds=120,

@@ -71,7 +71,7 @@ def _render_workers(history: JobHistory) -> str:
             _describe_worker(history, worker),
             worker.slot % history.job.terms.stages,
             steps.get(worker, 0),
-            show_amount(steps.get(worker, 0) * lease.price),
+            show_amount(steps.get(worker, 0) * history.job.terms.price),
             _describe_outcome(history, lease),
         )
         for worker, lease in sorted(history.leases.items())
@@ -120,8 +120,7 @@ def _render_cases(history: JobHistory) -> str:
 
 def _render_money(history: JobHistory) -> str:
     job = history.job
-    steps = count_steps_by_lease(history.records)
-    to_workers = sum(count * history.leases[worker].price for worker, count in steps.items())
+    to_workers = job.payroll.steps.released * job.terms.price
     fee = job.spent(history.chain.deployment.coordinator_fee_bps) - job.paid
     amounts = {
         "budget": job.budget,

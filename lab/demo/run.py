@@ -145,7 +145,7 @@ def _describe_quote(quote: Quote) -> str:
     fields = {
         "Model": quote.spec.model.name,
         "Training": f"{terms.steps} steps in {terms.stages} pipeline stages, with {len(terms.verifiers)} verifiers",
-        "Budget": f"{show_amount(quote.budget)}, of which a worker earns {show_amount(terms.opening_price)} a step",
+        "Budget": f"{show_amount(quote.budget)}, of which a worker earns {show_amount(terms.price)} a step",
         "Stake": f"{show_amount(terms.stake)} for each stage, of which a slash takes half",
     }
     return format_fields(fields)

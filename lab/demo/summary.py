@@ -221,7 +221,7 @@ def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan
     slashes = [slash for slash in history.slashes.values() if slash.worker == address]
     signers = [account for slash in slashes for account in (slash.report.reporter, *slash.countersigners)]
     names = get_party_names(balances.network)
-    paid = sum(work.steps * leases[work.worker].price for work in paid_work)
+    paid = sum(work.steps for work in paid_work) * history.job.terms.price
     party = balances.read_party(plan.name, stake_before=balances.network.stake, paid=paid)
     return WorkerSummary(
         **dict(party),

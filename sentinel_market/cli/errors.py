@@ -22,7 +22,7 @@ EXIT_CODES: Final[Mapping[int, str]] = {
     1: "an unexpected error, or one that another try may fix",
     2: "a mistake in the command, a file, a setting or a key",
     3: "a contract refused the transaction",
-    4: "the run cannot go on; money and finished work are safe",
+    4: "the run cannot go on, or is no success; money and finished work are safe",
     6: "the evidence or the model's folder fails its check",
     130: "interrupted (Ctrl-C); sent transactions stay sent, and running the command again reports them",
 }

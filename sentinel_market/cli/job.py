@@ -29,9 +29,10 @@ from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.verdict import ShownVerdict, judge_job
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.backing import close_if_stalled
-from sentinel_market.submitter.books import acceptance_fees, describe_pool, describe_refund
+from sentinel_market.submitter.books import acceptance_fees, describe_pool, describe_refund, read_books
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import RecoverableError, SentinelError
 
@@ -77,14 +78,17 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
 @subcommand(job_group, "show", example="sentinel job show 1")
 @_job_number
 def show(context: CommandContext, number: int) -> None:
-    """Show a job's state, compute class, terms, money and slots."""
+    """Show a job's state, verdict, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
     spec = _read_spec(context, job)
     state = _read_state(context, job)
     compute_class = None if spec is None else spec.compute_class
     terms = job.terms
     classes = "unknown, because the job file is not available" if spec is None else spec.describe_classes()
-    prices = [show_amount(price) for price in sorted({terms.opening_price, terms.highest_price})]
+    books = read_books(job, context.reader.deployment.coordinator_fee_bps)
+    shown = _read_verdict(context, job)
+    if shown and shown.verdict.distrusts_model:
+        state = shown.verdict.state
     fee_state = "paid" if job.is_accepted else "due"
     fields = {
         "job": f"{number}, {state}",
@@ -94,12 +98,22 @@ def show(context: CommandContext, number: int) -> None:
         "compute class": classes,
         "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
         "workers": _names(context, terms.allowed_workers) or "anybody",
-        "price": " to ".join(prices) + " for a step",
+        "price": f"{show_amount(terms.price)} for a step",
         "fees": f"{show_amount(acceptance_fees(terms))}, {fee_state} at the acceptance",
+        "storage": f"{show_amount(terms.storage_fee)}, paid as the steps are recorded",
         "stake": f"{show_amount(terms.stake)} for a slot, of which {show_amount(terms.deposit)} is the deposit",
         "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
+        "workers' pay": str(books),
+        "refunded": show_amount(books.refunded),
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",
     }
+    if job.is_over:
+        fields["verdict"] = shown.verdict.describe() if shown else "unknown, because the votes are not available"
+    if shown and shown.verdict.distrusts_model:
+        best = f"`sentinel job watch {number} --once` names it"
+        if spec and shown.best_steps is not None:
+            best = f"after step {spec.start.steps + shown.best_steps:,}"
+        fields["best checkpoint"] = f"{best}; `sentinel job continue {number}` goes on from there"
     pool = context.reader.pools.find_pool(job)
     if pool:
         fields["submitter"] = f"pool {pool.number}, organized by {context.display_name(pool.organizer)}"
@@ -109,7 +123,8 @@ def show(context: CommandContext, number: int) -> None:
     if not job.is_closed:
         text += "\n\n" + _format_slots(context, job)
         text += f"\n\nTo see what it waits for: sentinel job watch {number} --once"
-    context.print_result(_job_json(job, state) | {"compute_class": compute_class}, text)
+    facts = {"compute_class": compute_class, "books": books.to_json(), "verdict": shown.verdict if shown else None}
+    context.print_result(_job_json(job, state) | facts, text)
 
 
 @subcommand(job_group, "watch", example="sentinel job watch 1")
@@ -131,7 +146,7 @@ def watch(
     answer_from: Path | None,
     **code: Any,
 ) -> None:
-    """Follow a job's progress and audits, and reclaim the unspent budget when it ends.
+    """Follow a job's progress and audits until it is settled, and then reclaim the unspent budget.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
     For a GRPO job, this also runs the rewards and tools, without which the job waits.
@@ -158,6 +173,8 @@ def watch(
             if once:
                 if progress.failure:
                     context.print_note(f"The verifiers ended the job: {progress.failure}.")
+                if progress.verdict and progress.verdict.distrusts_model:
+                    context.print_note(client.job(number).history().describe_verdict())
                 return
             previous = progress
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
@@ -205,6 +222,7 @@ def pull(context: CommandContext, *, number: int, folder: Path, key: str, **opti
 def close(context: CommandContext, number: int, key: str) -> None:
     """Stop a job and refund its unspent budget. Completed work is still paid.
 
+    Held and frozen pay stays in escrow. Repeat the command if some of it is returned later.
     Anybody can close a pool's job that has stalled, by running this twice, three days apart.
     """
     job = get_job(context.reader, number)
@@ -229,7 +247,10 @@ job_group.add_command(refund)
 
 
 def _read_state(context: CommandContext, job: Job) -> str:
-    """Return "stalled", or else the job's state on the chain."""
+    """Return "stalled", a swarm's verdict if it is open or bad, or else the job's state on the chain."""
+    verdict = judge_job(job, voted_damaged=False)
+    if verdict.distrusts_model or verdict.state == "settling":
+        return verdict.state
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = find_progress_time(context.reader.market.list_record_times(job))
@@ -250,15 +271,33 @@ def _read_spec(context: CommandContext, job: Job) -> JobSpec | None:
         return None
 
 
+def _read_verdict(context: CommandContext, job: Job) -> ShownVerdict | None:
+    """Return the verdict. An ended swarm also needs its votes, so a success is None if the coordinator is away."""
+    from sentinel_market.network.connect import connect_coordinator
+
+    on_chain = judge_job(job, voted_damaged=False)
+    if not job.is_over or not job.payroll.num_samples or job.payroll.damaged:
+        return ShownVerdict(verdict=on_chain)
+    try:
+        with connect_coordinator(context.reader) as coordinator:
+            page = coordinator.get_verdict(job.number)
+    except SentinelError:
+        return None if on_chain.state == "success" else ShownVerdict(verdict=on_chain)
+    if on_chain.state == "success" and page.verdict.state in {"running", "settling"}:
+        return page  # The page is a moment behind the chain, and may still lack a vote.
+    verdict = judge_job(job, voted_damaged=page.verdict.state == "damaged")
+    return ShownVerdict(verdict=verdict, best_steps=page.best_steps)
+
+
 def _format_slots(context: CommandContext, job: Job) -> str:
     rows = []
     for index, slot in enumerate(job.slots):
         stage = index % job.terms.stages
         if slot.vacant or slot.newest is None:
-            rows.append((index, stage, "vacant", show_amount(slot.price)))
+            rows.append((index, stage, "vacant"))
         else:
-            rows.append((index, stage, context.display_name(slot.newest.worker), show_amount(slot.newest.price)))
-    return format_table(("SLOT", "STAGE", "WORKER", "PRICE"), rows)
+            rows.append((index, stage, context.display_name(slot.newest.worker)))
+    return format_table(("SLOT", "STAGE", "WORKER"), rows)
 
 
 def _names(context: CommandContext, accounts: Sequence[str]) -> str:
@@ -266,5 +305,5 @@ def _names(context: CommandContext, accounts: Sequence[str]) -> str:
 
 
 def _job_json(job: Job, state: str) -> dict[str, Any]:
-    amounts = {"budget": str(job.budget), "paid": str(job.paid)}
+    amounts = {"budget": str(job.budget), "paid": str(job.paid), "refund": str(job.refund)}
     return {**to_json(job), **amounts, "state": state}

@@ -56,7 +56,7 @@ sentinel join https://market.example:8700#DIGEST --service
 @click.option(
     "--stake",
     metavar="AMOUNT",
-    help="Total stake to hold. Default: 50 on a test network, otherwise 10 times the minimum.",
+    help="Total stake to hold. Default: 50, or the network's minimum if that is more.",
 )
 @click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
 @shared_options

@@ -1,4 +1,4 @@
-"""The owner's commands under `sentinel network`: admit and remove verifiers, read reports, and transfer ownership.
+"""The owner's commands under `sentinel network`: manage verifiers, reports, leftover pay and the ownership.
 
 The commands look for the owner's key in this home, and in the folder of the network that this home hosts. A multisig
 has no key here, so `--dry-run` prints the transaction that the multisig must propose.
@@ -6,7 +6,7 @@ has no key here, so `--dry-run` prints the transaction that the multisig must pr
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -15,10 +15,13 @@ from sentinel_market.cli.case import explain_refusal, format_cases, read_cases
 from sentinel_market.cli.common import CommandContext, command, yes_option
 from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.prompts import confirm
+from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.network.chain.registry import VerifierRegistry
+    from sentinel_market.network.chain.client import ChainClient
+    from sentinel_market.protocol.market import Job
+    from sentinel_market.protocol.settlement import Sample
 
 
 @command(
@@ -32,7 +35,7 @@ def admit(context: CommandContext, verifier: str) -> None:
     can slash an honest worker.
     """
     account = _resolve_holder(context, verifier)
-    _send(context, context.reader.registry.owner(), lambda registry: registry.admit(account))
+    _send(context, context.reader.registry.owner(), lambda chain: chain.registry.admit(account))
     context.print_result({"admitted": account}, f"Admitted {account}.")
 
 
@@ -51,7 +54,7 @@ def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     if not is_confirmed:
         context.print_result({"removed": None}, "Nobody was removed.")
         return
-    _send(context, context.reader.registry.owner(), lambda registry: registry.remove(account))
+    _send(context, context.reader.registry.owner(), lambda chain: chain.registry.remove(account))
     context.print_result({"removed": account}, f"Removed {account}.")
 
 
@@ -60,7 +63,7 @@ def remove(context: CommandContext, verifier: str, yes: bool) -> None:
 def transfer_ownership(context: CommandContext, owner: str) -> None:
     """Offer the network's ownership to another account, such as a multisig. You stay the owner until it accepts."""
     account = _resolve_holder(context, owner)
-    _send(context, context.reader.registry.owner(), lambda registry: registry.transfer_ownership(account))
+    _send(context, context.reader.registry.owner(), lambda chain: chain.registry.transfer_ownership(account))
     text = f"{account} becomes the owner when it runs `sentinel network accept-ownership`."
     context.print_result({"pending_owner": account}, text)
 
@@ -71,7 +74,7 @@ def accept_ownership(context: CommandContext) -> None:
     account = context.reader.registry.pending_owner()
     if account is None:
         raise ConfigError("the ownership is offered to nobody; the owner runs `sentinel network transfer-ownership`")
-    _send(context, account, lambda registry: registry.accept_ownership())
+    _send(context, account, lambda chain: chain.registry.accept_ownership())
     context.print_result({"owner": account}, f"{account} is the owner.")
 
 
@@ -118,7 +121,67 @@ def reports(context: CommandContext, key: str | None) -> None:
     )
 
 
-COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)
+@command(
+    "resolve",
+    example="sentinel network resolve 1\nsentinel network resolve 1 --release\nsentinel network resolve 1 7 --return",
+    dry_run_flag=True,
+)
+@click.argument("number", metavar="JOB", type=click.IntRange(1))
+@click.argument("samples", metavar="[SAMPLE]...", type=click.IntRange(1), nargs=-1)
+@click.option("--release", "releases", is_flag=True, help="Pay the workers, without an audit.")
+@click.option("--return", "returns", is_flag=True, help="Add the pay to the submitter's next refund.")
+@yes_option
+def resolve(
+    context: CommandContext, *, number: int, samples: tuple[int, ...], releases: bool, returns: bool, yes: bool
+) -> None:
+    """List a swarm's held and frozen pay, or release or return it as the network's owner.
+
+    You can decide once the job has ended and the slashable period has passed, and the decision is final. Without
+    sample numbers, it covers all held pay. Frozen pay has not passed its audit, so you must name its samples.
+    """
+    from sentinel_market.network.chain import leftovers
+    from sentinel_market.network.chain.submitter import get_job
+
+    if releases and returns:
+        raise ConfigError("--release contradicts --return; pass only one of them")
+    if context.dry_run and not ((releases or returns) and len(samples) == 1):
+        raise ConfigError("--dry-run prints one transaction; name one sample, and add --release or --return")
+    chain = context.reader
+    job = get_job(chain, number)
+    if not (releases or returns):
+        left = leftovers.list_leftovers(chain, job, samples)
+        text = f"{_format_samples(job, left)}\n\n{leftovers.describe_decision_time(chain, job)}"
+        context.print_result({"samples": left}, text if left else f"Job {number} has no held or frozen pay.")
+        return
+
+    chosen = leftovers.choose_samples(chain, job, samples)
+    amount = exact_amount(sum(sample.steps for sample in chosen) * job.terms.price)
+    outcome, recipient = ("released", "the workers") if releases else ("returned", "the submitter")
+    context.print_note(_format_samples(job, chosen))
+    question = f"Give {amount} to {recipient} for good?"
+    if not (yes or context.dry_run or confirm(question, otherwise=f"nothing was {outcome}")):
+        context.print_result({outcome: []}, f"Nothing was {outcome}.")
+        return
+
+    def resolve_all(owner: ChainClient) -> None:
+        for sample in chosen:
+            owner.market.resolve_sample(job.id, sample.number, release=releases)
+
+    _send(context, chain.registry.owner(), resolve_all)
+    context.print_result({outcome: [sample.number for sample in chosen]}, f"{amount} is {outcome} to {recipient}.")
+
+
+COMMANDS = (admit, remove, reports, resolve, transfer_ownership, accept_ownership)
+
+
+def _format_samples(job: Job, samples: Sequence[Sample]) -> str:
+    from sentinel_market.network.chain.leftovers import STATES
+
+    rows = []
+    for sample in samples:
+        pay = exact_amount(sample.steps * job.terms.price)
+        rows.append((sample.number, sample.worker, sample.steps, pay, STATES[sample.outcome]))
+    return format_table(("Sample", "Worker", "Steps", "Pay", "State"), rows)
 
 
 def _resolve_holder(context: CommandContext, name_or_address: str) -> str:
@@ -131,12 +194,12 @@ def _resolve_holder(context: CommandContext, name_or_address: str) -> str:
     return account
 
 
-def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegistry], object]) -> None:
-    """Send one transaction as `sender`. A dry run needs no key, and shows the calldata."""
+def _send(context: CommandContext, sender: str, transact: Callable[[ChainClient], object]) -> None:
+    """Transact as `sender`. A dry run needs no key, and shows the calldata of its only transaction."""
     from sentinel_market.network.chain.client import ChainClient
 
     if context.dry_run:
-        transact(ChainClient.connect(context.network, account=sender, plan=context.plan).registry)
+        transact(ChainClient.connect(context.network, account=sender, plan=context.plan))
         (planned,) = context.plan.transactions
         context.print_note(format_fields({"From": sender, "To": planned.to, "Data": planned.data}))
         return
@@ -147,4 +210,4 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
             "multisig or another wallet"
         )
     key_context, identity = local_key
-    transact(key_context.cold_client(identity.name).registry)
+    transact(key_context.cold_client(identity.name))

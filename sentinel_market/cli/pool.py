@@ -13,7 +13,7 @@ from sentinel_market.network.funds import require_funds
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.submitter.backing import review_pool
-from sentinel_market.submitter.books import describe_pool
+from sentinel_market.submitter.books import describe_pool, undecided_pay
 from sentinel_market.utils.amounts import brief_amount, show_amount
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
@@ -69,10 +69,18 @@ def pledge(
 @_pool_number
 @_key
 def refund(context: CommandContext, number: int, key: str) -> None:
-    """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the job."""
+    """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the job.
+
+    Repeat it if held or frozen pay is returned later.
+    """
     context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
-    amount = context.cold_client(key or choose_submitter(context.keystore)).pools.refund(number)
-    context.print_result({"amount": str(amount)}, f"{brief_amount(amount)} has returned to your wallet.")
+    sender = context.cold_client(key or choose_submitter(context.keystore))
+    amount = sender.pools.refund(number)
+    text = f"{brief_amount(amount)} has returned to your wallet."
+    pool = sender.pools.get_pool(number)
+    if pool.job and undecided_pay(pool.job):
+        text += f" {describe_pool(pool)}"
+    context.print_result({"amount": str(amount)}, format_paragraph(text))
 
 
 def format_pools(context: CommandContext, pools: list[Pool]) -> str:

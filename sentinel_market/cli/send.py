@@ -55,7 +55,10 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
         ends_at = format_chain_time(account.unbonding_ends_at)
         text += f"\n{show_amount(account.unbonding)} of stake is unbonding. Run this again after {ends_at}."
     if account.stake and sends_all:
-        text += f"\n{show_amount(account.stake)} of stake is reserved by slots. `sentinel status` shows them."
+        text += (
+            f"\n{show_amount(account.stake)} of stake is reserved by jobs, which may also hold pay. "
+            "`sentinel status` shows until when. Run this again then."
+        )
     amounts = {"sent": base_units, "stake": account.stake, "unbonding": account.unbonding}
     amounts_json = {key: str(value) for key, value in amounts.items()}
     context.print_result({"recipient": recipient} | amounts_json, text)

@@ -63,14 +63,15 @@ def add(context: CommandContext, *, name: str, amount: str, limit: str | None, r
 def unbond(context: CommandContext, name: str, amount: str) -> None:
     """Start unbonding unreserved stake, which can be withdrawn after the slashable period.
 
-    It can still be slashed until then. The wait restarts for any stake that is already unbonding.
+    It can still be slashed until then. The wait restarts for any stake that is already unbonding. A swarm keeps
+    your stake reserved until your held pay is settled, also after you have left.
     """
     base_units = None if amount == "all" else context.parse_amount(amount)
     chain = context.cold_client(name)
     if base_units is None:
         base_units = chain.vault.get_account(chain.address).free_stake
     if base_units == 0:
-        raise ConfigError(f"there is nothing to unbond; `sentinel status {name}` shows what the slots reserve")
+        raise ConfigError(f"there is nothing to unbond; `sentinel status {name}` shows what jobs reserve, and why")
     chain.vault.unbond(chain.address, base_units)
     _show_account(context, chain, name)
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.cli.membership.control import Program
     from sentinel_market.cli.membership.status import AccountStatus
     from sentinel_market.network.manifest import Network
+    from sentinel_market.network.pay import JobPay
     from sentinel_market.protocol.market import Job
 
 _Fields = Iterator[tuple[str, str]]
@@ -82,10 +83,8 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
         "stake": str(vault.stake),
         "free_stake": str(vault.free_stake),
         "reserved_stake": str(vault.reserved_stake),
-        "reservations": [
-            {"job": job.number, "slot": slot, "amount": str(job.terms.stake), "deposit": str(job.terms.deposit)}
-            for job, slot in status.slots
-        ],
+        "reservations": [_reservation_to_json(pay) for pay in status.pay if pay.position.reserved],
+        "pay": [_pay_to_json(pay, status) for pay in status.pay if pay.position.newest_sample],
         "unbonding": str(vault.unbonding),
         "unbonding_ends_at": vault.unbonding_ends_at if vault.unbonding else None,
         "is_verifier": status.is_verifier,
@@ -100,6 +99,25 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
         "verifying": [job.number for job in status.verifying],
         "submitted": [job.number for job in status.submitted],
         "drops": status.drops and [dict(drop) | {"amount": str(drop.amount)} for drop in status.drops],
+    }
+
+
+def _reservation_to_json(pay: JobPay) -> dict[str, Any]:
+    return {
+        "job": pay.job.number,
+        "slots": _list_slots(pay),
+        "amount": str(pay.position.reserved),
+        "deposit": str(pay.job.terms.deposit),
+    }
+
+
+def _pay_to_json(pay: JobPay, status: AccountStatus) -> dict[str, Any]:
+    wait = pay.explain(status.late_pay)
+    return {
+        "job": pay.job.number,
+        **{state: str(amount) for state, amount in pay.amounts.items()},
+        "wait": None if wait is None else wait.text,
+        "is_late": wait is not None and wait.is_late,
     }
 
 
@@ -121,19 +139,43 @@ def _describe_money(status: AccountStatus) -> _Fields:
     yield "Wallet", brief_amount(status.wallet)
     if vault.balance:
         yield "Balance", f"{brief_amount(vault.balance)}, which `sentinel stake withdraw {_name(status)}` pays out"
+    for pay in status.pay:
+        if pay.position.newest_sample:
+            wait = pay.explain(status.late_pay)
+            outlook = "" if wait is None else f". {wait.text}"
+            yield "Pay", f"job {pay.job.number}: {pay.describe()}{outlook}"
     if vault.recipient is not None:
         yield "Paid to", vault.recipient
     if vault.stake or vault.reserved_stake:
         yield "Stake", f"{brief_amount(vault.stake)}, of which {brief_amount(vault.reserved_stake)} is reserved"
-    for job, slot in status.slots:
-        text = f"{brief_amount(job.terms.stake)} for slot {slot} of job {job.number}"
-        if job.terms.deposit:
-            text += f"; a drop can burn {show_amount(job.terms.deposit)}"
-        yield "Reserved", text
+    for pay in status.pay:
+        if pay.position.reserved:
+            yield "Reserved", _describe_reservation(pay)
     if vault.unbonding:
         yield "Unbonding", _describe_unbonding(status)
     if vault.hot_key is not None:
         yield "Hot key", f"{short_address(vault.hot_key)}, may reserve {show_amount(vault.hot_key_limit)}"
+
+
+def _describe_reservation(pay: JobPay) -> str:
+    from sentinel_market.network.chain.reverts import format_chain_time
+
+    job = pay.job
+    amount = brief_amount(pay.position.reserved)
+    slots = " and ".join(f"slot {slot}" for slot in _list_slots(pay))
+    if slots:
+        return f"{amount} for {slots} of job {job.number}; a drop can burn {show_amount(job.terms.deposit)}"
+    if pay.pending:
+        text = f"{amount} for job {job.number}, until its held pay is settled"
+    else:
+        until = format_chain_time(pay.position.reserved_until)
+        text = f"{amount} for job {job.number}, until {until} at the latest, because a record or a report may follow"
+    may_return = not job.is_closed and not pay.position.slashed
+    return f"{text}; returning to this job needs no second stake" if may_return else text
+
+
+def _list_slots(pay: JobPay) -> list[int]:
+    return [lease.id.slot for lease in pay.job.holders.values() if lease.worker == pay.position.worker]
 
 
 def _describe_unbonding(status: AccountStatus) -> str:
@@ -174,6 +216,9 @@ def _describe_work(status: AccountStatus) -> _Fields:
         yield "Verifying", _describe_job(job)
     for job in status.submitted:
         text = f"{_describe_job(job)}, {brief_amount(job.paid)} of {brief_amount(job.budget)} paid"
+        unsettled = (job.payroll.steps.held + job.payroll.steps.frozen) * job.terms.price
+        if unsettled:
+            text += f", and {brief_amount(unsettled)} held or frozen"
         if job.is_over:
             text += f"; `sentinel job close {job.number}` returns the rest"
         yield "Submitted", text

@@ -75,6 +75,7 @@ def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[s
 
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.
+    A job that is damaged, or whose steps were mostly not released, resumes from its best checkpoint.
     """
     run, _, changes = _parse(context, flags)
     changes["data"] = data or None

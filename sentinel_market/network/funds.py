@@ -28,10 +28,8 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 log = logging.getLogger(__name__)
 
 _BLOCKS_PER_GAS_CHECK: Final = 10
-_TEST_STAKE: Final = 50
-"""The default stake on a network with a faucet, in its currency. It is half of the faucet's gift."""
-_MIN_STAKE_MULTIPLE: Final = 10
-"""Without a faucet, the default stake is this multiple of the network's minimum."""
+DEFAULT_STAKE: Final = 50
+"""The default stake, in the network's currency. It covers a day's pay of a fast card, and is half a faucet's gift."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,9 +183,7 @@ def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> i
         return max(0, wanted - stake)
     if stake >= min_stake:
         return 0
-    default = _MIN_STAKE_MULTIPLE * min_stake
-    if chain.network.faucet:
-        default = _TEST_STAKE * 10**chain.network.decimals
+    default = DEFAULT_STAKE * 10**chain.network.decimals
     return int(max(default, min_stake)) - stake
 
 

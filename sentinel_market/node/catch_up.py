@@ -145,13 +145,18 @@ class CheckpointSource:
         if in_place or state is None:
             cached.state = None
         state = state or self._load_base(model, route.base)
-        decode, coding = decode_gradient, config
-        if self.spec.round_kind.merges_updates:
-            decode, coding = decode_merged, merged_config(config)
+        is_merged = self.spec.round_kind.merges_updates
+        max_bytes = max_update_bytes(model, merged_config(config) if is_merged else config)
         for digest, steps in route.updates:
-            update = decode(self._read(digest, max_update_bytes(model, coding)), model, config)
+            clears_momentum = False
+            if is_merged:
+                update, clears_momentum = decode_merged(self._read(digest, max_bytes), model, config)
+            else:
+                update = decode_gradient(self._read(digest, max_bytes), model, config)
             try:
-                state = apply_merged(model, state, update, config=config, steps=steps, in_place=in_place)
+                state = apply_merged(
+                    model, state, update, config=config, steps=steps, clears_momentum=clears_momentum, in_place=in_place
+                )
             except NonFiniteError as error:
                 raise MalformedError(f"the recorded step {steps.stop} cannot be applied: {error}") from None
             after_step()

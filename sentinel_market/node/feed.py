@@ -25,7 +25,6 @@ from sentinel_market.protocol.messages import (
     CutMessage,
     DivergedMessage,
     ExchangeId,
-    LinkMessage,
     Message,
     QuestionMessage,
     Signed,
@@ -227,7 +226,7 @@ class Feed:
             self._steps.add((*response, signed.digest) if is_second else response, signed, rank)
         elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
             self._others.add((type(message), signed.signer, message.worker), signed, rank)
-        elif not isinstance(message, AuditMessage | LinkMessage):  # No participant reads these, and they never expire.
+        elif not isinstance(message, AuditMessage):  # No participant reads these, and they never expire.
             self._others.add(signed.signer + signed.digest, signed, rank)
 
     def _is_recorded(self, message: Message) -> bool:

@@ -122,6 +122,10 @@ class RemoteStage(Stage):
         )
         return gradient
 
+    def count_gradient_rows(self, config: TrainingConfig) -> int:
+        [num_rows] = self.process.call(rank.count_gradient_rows, self.key, config)
+        return num_rows
+
     def pause_local_steps(self) -> None:
         self.process.call(rank.pause_local_steps, self.key)
 

@@ -1,7 +1,8 @@
 """The queue through which a participant uploads the blobs and messages of one job to the coordinator.
 
 Uploads leave in order, except for *urgent* ones: the tensors for which another pipeline stage waits. Those are sent
-concurrently, and any other upload yields the uplink to them.
+concurrently, and any other upload yields the uplink to them. While the coordinator refuses the next upload, a
+verifier's verdicts overtake it, so that no refusal can hold up the workers' pay.
 
 A coordinator that loses its storage starts a new feed with a new id. Each upload remembers the id of the feed that
 received it, so all are sent again after a loss.
@@ -9,6 +10,7 @@ received it, so all are sent again after a loss.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 from collections.abc import Collection, Iterable
@@ -32,6 +34,8 @@ SEND_ONCE: Final = "once"
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
 _PERMANENT_REFUSALS: Final = (400, 410, 422)
+# These can last for ever, and concern only one upload: Payment Required, Conflict and Content Too Large.
+_LASTING_REFUSALS: Final = (402, 409, 413)
 # An upload yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
 _MAX_YIELD_SECONDS: Final = 4.0
 
@@ -68,7 +72,12 @@ class _Upload:
     job_file: bytes | None
     label: object
     is_urgent: bool
+    may_overtake: bool
+    evidence: Collection[str]
     is_active: bool = False
+    refusal: str | None = None
+    refusal_number: int = 0
+    """The place of its newest lasting refusal among all of the outbox, or 0. The lowest is tried first."""
     sent_to: str | None
     """The id of the feed that has received this upload, or None if it has not been sent."""
 
@@ -78,19 +87,22 @@ class Outbox:
 
     An upload is kept after it has been sent, until the caller passes its label to `release`. The blobs stay on disk
     when the process ends. So a restarted program finds the data, even if the coordinator has lost it.
-
-    Attributes:
-        refusal: The coordinator's error if it lacks room for the next upload, or None.
     """
 
     def __init__(self, coordinator: CoordinatorClient, job_id: str, directory: Path) -> None:
-        self.refusal: str | None = None
         self._coordinator = coordinator
         self._job_id = job_id
         self._directory = directory
         self._lock = threading.Condition()
         self._uploads: list[_Upload] = []
+        self._refusal_numbers = itertools.count(1)
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+    @property
+    def refusal(self) -> str | None:
+        """The coordinator's error if it lacks room for an upload, or None."""
+        with self._lock:
+            return next((upload.refusal for upload in self._uploads if upload.refusal), None)
 
     def add(
         self,
@@ -101,6 +113,8 @@ class Outbox:
         job_file: bytes | None = None,
         sent_to: str | None = None,
         is_urgent: bool = False,
+        may_overtake: bool = False,
+        evidence: Collection[str] = (),
     ) -> None:
         """Queue one upload. Its blobs are sent first, then the job file, and then the message.
 
@@ -111,6 +125,9 @@ class Outbox:
             job_file: The contents of the job file.
             sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
             is_urgent: Whether it has priority over the other uploads.
+            may_overtake: Whether it is sent while the coordinator refuses an earlier upload.
+            evidence: The digests of those blobs that are the tensors of evidence. They have a quota of their own.
+                If that is used up, the message is sent without them.
         """
         digests = tuple(store_blob(self._directory, blob) for blob in blobs)
         if job_file is not None:
@@ -123,6 +140,8 @@ class Outbox:
                     job_file=job_file,
                     label=label,
                     is_urgent=is_urgent,
+                    may_overtake=may_overtake,
+                    evidence=evidence,
                     sent_to=sent_to,
                 )
             )
@@ -170,8 +189,6 @@ class Outbox:
         with self._lock:
             upload = self._lock.wait_for(lambda: self._find_due(feed_id, is_urgent=is_urgent), wait)
             if upload is None:
-                if self.is_empty(feed_id):
-                    self.refusal = None
                 return
             upload.is_active = True
         try:
@@ -194,8 +211,11 @@ class Outbox:
             self._lock.wait_for(is_free, _MAX_YIELD_SECONDS)
 
     def _find_due(self, feed_id: str | None, *, is_urgent: bool) -> _Upload | None:
-        """Return the next upload to start. Those that are not urgent go strictly in order."""
+        """Return the next upload to start. Those that are not urgent go in order, until one is refused."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
+        if unsent and unsent[0].refusal_number and not is_urgent:
+            overtaking = [upload for upload in unsent[1:] if upload.may_overtake]
+            unsent = sorted([unsent[0], *overtaking], key=lambda upload: upload.refusal_number)
         candidates = unsent if is_urgent else unsent[:1]
         for upload in candidates:
             if upload.is_urgent == is_urgent and not upload.is_active:
@@ -216,11 +236,15 @@ class Outbox:
                 self._send(upload, skip_stored=False)
                 return
             if error.lacks_room:
-                self.refusal = str(error)
+                upload.refusal = str(error)
+            # A coordinator whose disk is nearly full refuses blobs, and still takes messages.
+            if error.status in _LASTING_REFUSALS or (error.lacks_room and upload.blobs):
+                upload.refusal_number = next(self._refusal_numbers)
             if error.status not in _PERMANENT_REFUSALS:
                 raise
             log.error("Upload abandoned: %s", error)
-        self.refusal = None
+        upload.refusal = None
+        upload.refusal_number = 0
 
     def _upload_blob(self, digest: str, upload: _Upload, *, skip_stored: bool) -> None:
         try:
@@ -236,4 +260,13 @@ class Outbox:
                 f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
             )
         pause = None if upload.is_urgent else partial(self.yield_uplink, only_to_urgent=True)
-        self._coordinator.put_blob(self._job_id, data, pause=pause)
+        if digest not in upload.evidence:
+            self._coordinator.put_blob(self._job_id, data, pause=pause)
+            return
+        try:
+            self._coordinator.put_blob(self._job_id, data, pause=pause, is_evidence=True)
+        except RequestRefusedError as error:
+            if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+                raise
+            # Cheats decide how much evidence there is, so waiting for room would let them stop the job.
+            log.error("Evidence abandoned, so no other verifier can replay its step: %s", error)

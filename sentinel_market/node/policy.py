@@ -32,11 +32,17 @@ DEFAULT_MAX_DISK_BYTES: Final = 150 * 10**9
 
 @dataclass(frozen=True, kw_only=True)
 class ModelPolicy:
-    """The part of the policy that a job's child process enforces: model access, and the limits of downloads."""
+    """The part of the policy that a job's child process enforces: model access, and the limits of downloads.
+
+    Attributes:
+        is_approved: Whether this machine has already compared the job's model with the Hub, and does not ask again.
+            `public_only` still applies to the weights.
+    """
 
     public_only: bool
     max_disk_bytes: int
     max_bandwidth: int | None = None
+    is_approved: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -107,7 +107,7 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
             little memory is free now.
     """
     require_valid_architecture(spec.model)
-    if policy is not None and policy.public_only:
+    if policy is not None and policy.public_only and not policy.is_approved:
         require_public_model(spec.model)
     try:
         plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
@@ -247,6 +247,11 @@ def step_locally(key: int, lr: float, config: TrainingConfig) -> float | None:
 
 def compute_layer_gradient(key: int, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
     return _stages[key].compute_layer_gradient(batch, layer, config)
+
+
+def count_gradient_rows(key: int, config: TrainingConfig) -> int:
+    _keep_layers(0)
+    return _stages[key].count_gradient_rows(config)
 
 
 def pause_local_steps(key: int) -> None:

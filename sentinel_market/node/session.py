@@ -23,7 +23,18 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.messages import Message, Signed, TensorMessage, sign_message
+from sentinel_market.protocol.messages import (
+    FindingMessage,
+    Message,
+    QuestionMessage,
+    ReportMessage,
+    Signed,
+    TensorMessage,
+    ValidationLossMessage,
+    WorkerMessage,
+    sign_message,
+)
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
     RecoverableError,
@@ -56,9 +67,9 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
     return spec
 
 
-def find_draws_file(participant: Participant, job_id: str) -> Path:
-    """Return the file of a swarm's open draws. While it exists, an ended job's files are not deleted."""
-    return participant.directory / job_id / "draws" / "open.json"
+def find_samples_file(participant: Participant, job_id: str) -> Path:
+    """Return the file of a verifier's samples. While it exists, an ended job's files are not deleted."""
+    return participant.directory / job_id / "samples" / "kept.json"
 
 
 class JobSession:
@@ -105,7 +116,7 @@ class JobSession:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        if self.snapshot.job.has_ended and not find_draws_file(self.participant, self.job_id).exists():
+        if self.snapshot.job.has_ended and not find_samples_file(self.participant, self.job_id).exists():
             shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
 
     @property
@@ -150,7 +161,20 @@ class JobSession:
             label: Any hashable value. The outbox keeps the upload until that value is passed to `Outbox.release`.
         """
         signed = sign_message(self.participant.key, message)
-        self.outbox.add(label, blobs=blobs, envelope=signed.envelope, is_urgent=isinstance(message, TensorMessage))
+        evidence: set[str] = set()
+        if isinstance(message, FindingMessage | ReportMessage):
+            blobs = list(blobs)
+            evidence = {digest_blob(blob) for blob in blobs} - set(message.blobs)  # The message needs its index.
+        # A worker's steps build on each other, and the last loss tells the submitter that the results have arrived.
+        keeps_order = isinstance(message, WorkerMessage | QuestionMessage | ValidationLossMessage)
+        self.outbox.add(
+            label,
+            blobs=blobs,
+            envelope=signed.envelope,
+            is_urgent=isinstance(message, TensorMessage),
+            may_overtake=not keeps_order,
+            evidence=evidence,
+        )
         return signed
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> None:

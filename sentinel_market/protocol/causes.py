@@ -16,7 +16,7 @@ class Trigger(StrEnum):
         QUALIFYING_STEP: A lease's first step is always audited, to show that its machine reproduces the compute class.
         EMA_CHECK: The EMA check flagged the step as an outlier.
         RULE: The step broke a rule that every honest step follows.
-        RANDOM_AUDIT: The draw selected the step.
+        RANDOM_AUDIT: The draw selected the step, or it is a swarm's sample.
         LEFT_OUT: A swarm's merge left the update out, and no other update raised the loss as much.
         FOLLOW_UP: The worker was already accused, or a later stage could not use the worker's output.
     """
@@ -48,6 +48,7 @@ class Cause(StrEnum):
 
     # The job cannot go on, and no worker is to blame.
     DIVERGED = auto()
+    DAMAGED = auto()
     JOB_ERROR = auto()
 
 
@@ -64,5 +65,6 @@ SENTENCES: Final = {
     Cause.FALSE_QUESTION: "it has sent the submitter other tokens than the model samples",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
+    Cause.DAMAGED: "the job is damaged: true steps no longer train the model",
     Cause.JOB_ERROR: "the next step cannot be computed",
 }

@@ -16,8 +16,26 @@ from sentinel_market.utils.blobs import JsonModel
 
 MAX_DROPS: Final = 10
 """The number of an account's newest drops that its view lists."""
-JobEventKind = Literal["posted", "accepted", "round", "claimed", "left", "dropped", "slashed", "closed", "refunded"]
+JobEventKind = Literal[
+    "posted",
+    "accepted",
+    "round",
+    "claimed",
+    "left",
+    "dropped",
+    "slashed",
+    "closed",
+    "refunded",
+    "sample_passed",
+    "sample_failed",
+    "sample_spoiled",
+    "sample_damaged",
+    "sample_returned",
+    "sample_granted",
+]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
+UnreleasedPay = Literal["held", "frozen", "burnt", "returned"]
+"""The kinds of event for a worker's pay that enters such a state, or leaves it with a negative amount and steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,9 +44,9 @@ class Event:
 
     Attributes:
         id: A sequence number in chain order, from 1.
-        amount: The budget of a posted job, the price of a claimed slot, the total pay of a round record, or the sum
-            burnt, slashed, refunded or paid.
-        steps: The steps that a payment is for. For a round, the job's recorded steps so far.
+        amount: The budget of a posted job, the workers' pay in a round record or a sample, or the sum burnt,
+            slashed, refunded or paid.
+        steps: The steps that a worker's pay is for. For a round, the job's recorded steps so far.
         case: The id of the case, for a slash and its rewards.
     """
 
@@ -37,7 +55,7 @@ class Event:
     transaction: str
     time: int
     job: str
-    kind: JobEventKind | PaidRole
+    kind: JobEventKind | PaidRole | UnreleasedPay
     account: str | None = None
     slot: int | None = None
     lease: int | None = None
@@ -48,11 +66,7 @@ class Event:
 
 @dataclass(frozen=True, kw_only=True)
 class Round:
-    """The summary of a round record. `number` is 0 for the acceptance.
-
-    Attributes:
-        block_hash: The hash of the record's block. Like `work`, it is empty if an older version has indexed the round.
-    """
+    """The summary of a round record. `number` is 0 for the acceptance."""
 
     number: int
     time: int
@@ -63,7 +77,6 @@ class Round:
     roster: tuple[LeaseId, ...] = ()
     faulty: tuple[LeaseId, ...] = ()
     work: tuple[Work, ...] = ()
-    block_hash: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,25 +90,32 @@ class IndexHead:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountHistory:
-    """An account's totals over all jobs. `earned` is its pay, rewards and fees, without refunds."""
+    """An account's totals over all jobs.
 
+    Attributes:
+        pay: The amount and the steps of its pay as a worker, for each field of `StepTotals`.
+        earned: Its released pay, rewards and fees, without refunds.
+    """
+
+    pay: dict[str, tuple[int, int]]
     earned: int = 0
     burnt_deposits: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class AccountJob:
-    """An account's part in a job. `steps` are the steps for which the account was paid."""
+    """An account's part in a job. `steps` have been released to it as a worker, and `held` is its held pay."""
 
     job: Job
     roles: tuple[str, ...]
     steps: int
     earned: int
+    held: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Leader:
-    """A leaderboard entry: the paid work of one worker account."""
+    """A leaderboard entry: the released pay of one worker account."""
 
     account: str
     earned: int
@@ -130,6 +150,13 @@ class AccountDrops(JsonModel):
 
     model_config = ConfigDict(extra="ignore")
     drops: Annotated[tuple[Drop, ...], Field(max_length=MAX_DROPS, fail_fast=True)]
+
+
+class AccountLatePay(JsonModel):
+    """The part of an account's view that says why its held pay is late, by the job's number."""
+
+    model_config = ConfigDict(extra="ignore")
+    late_pay: dict[int, PrintableText]
 
 
 class AuditTotals(JsonModel):

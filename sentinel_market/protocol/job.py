@@ -28,7 +28,7 @@ from sentinel_market.engine.config.spec import (
     TrainSpec,
     describe_errors,
 )
-from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
+from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
@@ -54,15 +54,16 @@ class VerificationSection:
 
     Attributes:
         audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
-        num_audits: With `sample`, the random audits of each slot by each verifier, on average. At most a quarter of
-            a slot's steps are drawn, and one more in each round. A swarm has neither rule. See `verification.draw`.
-        lag: A swarm is audited after its records. A verifier finishes the draws of record k before it votes for
-            record k + lag.
+        num_audits: With `sample` and one replica, the random audits of each slot by each verifier, on average. At most
+            a quarter of a slot's steps are drawn, and one more in each round. See `verification.draw`.
+        samples_per_record: In a swarm, the replays that fit a round. It equals `Terms.samples_per_record`.
+        lag: Unused. Job files up to 0.29 have it, and must keep their digests.
     """
 
     audit: AuditMode = "sample"
     num_audits: NumAudits = 20
-    lag: Annotated[int, Field(ge=1, le=MAX_LAG)] = 1
+    samples_per_record: Annotated[int, Field(ge=1, le=4096, exclude_if=lambda count: count == 1)] = 1
+    lag: Annotated[int, Field(ge=0, le=8, exclude_if=operator.not_)] = 0
 
 
 @with_config(STRICT)
@@ -269,6 +270,11 @@ class JobSpec(TrainSpec):
         return SynchronousKind(self)
 
     @property
+    def num_slots(self) -> int:
+        """The most workers that the job has at a time."""
+        return self.parallelism.stages * self.parallelism.replicas
+
+    @property
     def min_replicas(self) -> int:
         """The fewest replicas with which the job trains."""
         return self.round_kind.min_replicas()
@@ -338,10 +344,8 @@ class RoundKind(ABC):
     """Whether a new worker catches up and passes a qualifying step before a record puts it on the roster."""
     finishes_round_after_close: ClassVar[bool]
     """Whether workers finish the current round when the job is closed, because the last record pays for it."""
-    draws_after_record: ClassVar[bool]
-    """Whether the random audits follow the record. If not, they precede it, and each worker gets at least one."""
-    max_audit_rate: ClassVar[float]
-    """The highest probability that an update is drawn for an audit, unless the job audits every step."""
+    holds_pay: ClassVar[bool]
+    """Whether a record holds the pay until a sample has passed. If not, the audits precede the record."""
     missed_percent: ClassVar[int]
     """The steps that an honest worker may lose to cuts, as a percentage of its paid steps."""
     starts_with_all_replicas: ClassVar[bool]
@@ -367,10 +371,6 @@ class RoundKind(ABC):
     def max_training_seconds(self) -> int:
         """Return the longest normal duration of a round, without its audits."""
 
-    @abstractmethod
-    def drawn_audits(self, rate: float) -> int:
-        """Return the usual number of random audits of one stage in a round, if updates are drawn at this rate."""
-
 
 class SoloKind(RoundKind):
     """A single replica trains on while its steps are checked, and one record pays several steps."""
@@ -379,8 +379,7 @@ class SoloKind(RoundKind):
     merges_updates = False
     qualifies_newcomers = False
     finishes_round_after_close = False
-    draws_after_record = False
-    max_audit_rate = 0.25
+    holds_pay = False
     missed_percent = 0
     starts_with_all_replicas = True
     replay_takes_a_round = False
@@ -394,9 +393,6 @@ class SoloKind(RoundKind):
         step_seconds = rounds.step_seconds + rounds.reply_seconds
         return min(rounds.seconds, rounds.steps * step_seconds) + step_seconds
 
-    def drawn_audits(self, rate: float) -> int:
-        return int(rate * self.round_steps())
-
 
 class SwarmKind(RoundKind):
     """The rules that both kinds of swarm share.
@@ -408,8 +404,7 @@ class SwarmKind(RoundKind):
     merges_updates = True
     qualifies_newcomers = True
     finishes_round_after_close = True
-    draws_after_record = True
-    max_audit_rate = 1.0
+    holds_pay = True
     missed_percent = 5
 
     def round_steps(self) -> int:
@@ -418,9 +413,6 @@ class SwarmKind(RoundKind):
     def max_training_seconds(self) -> int:
         rounds = self.spec.rounds
         return rounds.seconds + self.spec.update_seconds + rounds.reply_seconds + 2 * rounds.record_seconds
-
-    def drawn_audits(self, rate: float) -> int:
-        return math.ceil(rate * self.spec.parallelism.replicas)
 
 
 class SynchronousKind(SwarmKind):

@@ -20,8 +20,6 @@ It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local ste
 """
 MAX_OVERDUE_SECONDS: Final = 600
 """A job is suspended when the waits for its submitter's answers exceed their stated time by this much in total."""
-MAX_LAG: Final = 8
-"""The most rounds by which a swarm's audits may run behind. A verifier keeps the weights of each of them on disk."""
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
 

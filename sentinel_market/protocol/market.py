@@ -1,4 +1,4 @@
-"""Jobs, round records and reports as the contracts store them, and the digests that the contracts verify.
+"""Jobs, records, settlements and reports as the contracts store them, and the digests that the contracts verify.
 
 Digests and ids are 64 hex digits without a prefix, and addresses are checksummed. Amounts are in base units, and times
 are block timestamps in seconds.
@@ -7,7 +7,7 @@ are block timestamps in seconds.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Annotated, Any, Final
 
@@ -15,6 +15,7 @@ from pydantic import Field, with_config
 
 from sentinel_market.engine.config.spec import STRICT, Digest
 from sentinel_market.protocol.job import RoundKind, SoloKind, SwarmKind
+from sentinel_market.protocol.settlement import NEVER, Outcome, Payroll
 from sentinel_market.protocol.signing import keccak256
 
 MAX_SLOTS: Final = 4096
@@ -114,6 +115,27 @@ class RoundRecord:
         }
 
 
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True)
+class Settlement:
+    """The verdict on a closed sample, signed by the verifiers. See `protocol.settlement`.
+
+    Attributes:
+        sample: The sample's number.
+        worker, steps: As in the sample. After a reorganization, the settlement must not fit other pay.
+    """
+
+    job: Digest
+    sample: Uint32
+    worker: Address
+    steps: Annotated[int, Field(ge=0, lt=2**48)]
+    outcome: Outcome
+
+    def to_struct(self) -> dict[str, Any]:
+        """Return the Solidity struct `Settlement`."""
+        return asdict(self) | {"job": bytes.fromhex(self.job), "outcome": int(self.outcome)}
+
+
 @dataclass(frozen=True, kw_only=True)
 class Terms:
     """The immutable terms of a posted job. See contracts/libraries/JobTerms.sol.
@@ -123,12 +145,11 @@ class Terms:
         steps: The steps of all replicas together.
         threshold: How many verifiers must sign a round record.
         deadline: Slots can be claimed before this time.
-        auction_period: The seconds of vacancy in which a slot's price rises from the opening to the highest price.
+        samples_per_record: The most samples that a swarm's record closes for their age. See `protocol.settlement`.
         verifier_price: Each verifier's pay for one step.
-        opening_price: The first price of a slot. It is a worker's pay for one step of one stage.
-        highest_price: The price at which the auction stops rising.
+        price: A worker's pay for one step of one stage.
         start_fee: Each verifier's pay for accepting the job.
-        storage_fee: The coordinator's fee, paid at the acceptance.
+        storage_fee: The coordinator's fee, paid out as the steps are recorded.
         stake: The stake that a lease reserves. A slash takes half as much.
         deposit: The part of that stake which a drop can burn.
         verifiers: Their accounts, in ascending order.
@@ -141,10 +162,9 @@ class Terms:
     steps: int
     threshold: int
     deadline: int
-    auction_period: int
+    samples_per_record: int = 1
     verifier_price: int
-    opening_price: int
-    highest_price: int
+    price: int
     start_fee: int
     storage_fee: int
     stake: int
@@ -178,25 +198,27 @@ class Lease:
     Attributes:
         worker: The account that has staked and is paid.
         key: The address that signs the lease's updates.
-        price: The pay for one step.
         ends_at: The lease is over from this time on.
         claimed_at: The start time.
-        earned: Its total pay from round records.
+        earned: The price of its recorded steps. In a swarm, that pay is held until it is settled.
         dropped: Whether a round record has dropped it.
         burnt: Whether the drop has burnt its deposit, because it was faulty or had no pay.
+        slashed: Whether a report about this lease has slashed its account.
+        slashable_until: A report about it can slash before this time. It is `NEVER` while the account has held pay,
+            and 0 once the account is slashed in this job.
     """
 
     job: str
     id: LeaseId
     worker: str
     key: str
-    price: int
     ends_at: int
     claimed_at: int
     earned: int
     dropped: bool
     burnt: bool = False
     slashed: bool
+    slashable_until: int = NEVER
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -204,12 +226,10 @@ class Slot:
     """The place of one worker: one pipeline stage of one replica.
 
     Attributes:
-        price: The pay for one step that a new worker would get now, or that the present worker gets.
         newest: The latest lease, which may have ended. It is None before the first.
     """
 
     vacant: bool
-    price: int
     newest: Lease | None
 
 
@@ -225,9 +245,11 @@ class Job:
         ends_at: Records are taken before this time.
         lacks_verifiers: Whether the job has ended because fewer than its threshold of verifiers are still admitted.
         claimed: Whether any slot was ever claimed.
+        refunded: Whether the final refund is made. While pay is held or frozen, a refund can be repeated.
+        refund: The sum of the refunds so far.
         budget: The submitter's payment into escrow.
-        paid: The earnings of workers and verifiers, with the start fees. The coordinator's fees come on top.
-        recorded_steps: The steps that round records have paid, of all replicas together.
+        paid: The workers' released and burnt pay, and the verifiers' earnings. The coordinator's fees come on top.
+        recorded_steps: The steps in round records, of all replicas together.
         rounds: The number of round records.
         newest_record: The digest of the newest round record, or the job's id before the first.
         newest_record_block: The block with that record's event, or with the posting of the job.
@@ -247,8 +269,10 @@ class Job:
     lacks_verifiers: bool
     claimed: bool
     refunded: bool
+    refund: int = 0
     budget: int
     paid: int
+    payroll: Payroll = field(default_factory=Payroll)
     recorded_steps: int
     rounds: int
     newest_record: str
@@ -282,14 +306,24 @@ class Job:
         """Whether the job takes no more records. A job that no worker has claimed has no grace period."""
         return self.has_ended or (self.is_closed and not self.claimed)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the job is over, and no pay awaits its settlement. Some pay may still be frozen."""
+        return self.is_over and self.payroll.steps.held == 0
+
+    @property
+    def retained_from(self) -> int:
+        """The time from which the coordinator's retention counts: the job's end, or a later settlement."""
+        return max(self.ends_at, self.payroll.settled_at)
+
     @cached_property
     def holders(self) -> Mapping[LeaseId, Lease]:
         """The leases that hold a slot now."""
         return {slot.newest.id: slot.newest for slot in self.slots if slot.newest is not None and not slot.vacant}
 
     def spent(self, fee_bps: int) -> int:
-        """Return the job's cost so far, in base units: the pay, the start fees, and the coordinator's fees."""
-        storage_fee = self.terms.storage_fee if self.is_accepted else 0
+        """Return the job's cost so far with all fees, in base units. Held and frozen pay is not spent yet."""
+        storage_fee = self.terms.storage_fee * self.recorded_steps // self.terms.steps
         return self.paid + coordinator_fee(self.paid, fee_bps) + storage_fee
 
     def has_lease(self, lease: LeaseId) -> bool:
@@ -363,6 +397,11 @@ class Domain:
         """Return the EIP-712 digest that the verifiers sign. It equals `Market.recordDigest`."""
         return self._hash_typed_data("Sentinel Market", self.market, types=_RECORD_TYPES, message=record.to_struct())
 
+    def settlement_digest(self, settlement: Settlement) -> str:
+        """Return the EIP-712 digest that the verifiers sign to settle a sample."""
+        message = settlement.to_struct()
+        return self._hash_typed_data("Sentinel Market", self.market, types=_SETTLEMENT_TYPES, message=message)
+
     def report_digest(self, report: Report) -> str:
         """Return the EIP-712 digest that the reporter and the countersigners sign. It equals `Court.reportDigest`."""
         return self._hash_typed_data("Sentinel Court", self.court, types=_REPORT_TYPES, message=report.to_struct())
@@ -393,6 +432,9 @@ _RECORD_TYPES = {
     ),
     "Work": _struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
     "LeaseId": _struct_members(slot="uint16", lease="uint32"),
+}
+_SETTLEMENT_TYPES = {
+    "Settlement": _struct_members(job="bytes32", sample="uint32", worker="address", steps="uint48", outcome="uint8"),
 }
 _REPORT_TYPES = {
     "Report": _struct_members(

@@ -3,7 +3,7 @@
 Messages hold no tensors, only the digests of their blobs.
 
     workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
-    verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, LinkMessage, FindingMessage,
+    verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, SettlementMessage, FindingMessage,
                        ReportMessage, ValidationLossMessage
     both send:         QuestionMessage, to which the submitter responds with an AnswerMessage
     any other admitted verifier answers a report with a RulingMessage
@@ -35,6 +35,7 @@ from sentinel_market.protocol.market import (
     LeaseId,
     Report,
     RoundRecord,
+    Settlement,
     Uint16,
     Uint32,
 )
@@ -404,7 +405,7 @@ class AuditMessage(_JobMessage):
         verifier: The verifier's account.
         update: The worker's signed `UpdateMessage`, so that the proof can be checked without the feed.
         signature: The signature of the account and the update by the update's audit key. It is None if the update has
-            no key, or is a swarm's draw that the verifier refuses. See `verification.ledger`.
+            no key. See `verification.ledger`.
     """
 
     kind: Literal["audit"] = "audit"
@@ -413,24 +414,32 @@ class AuditMessage(_JobMessage):
     signature: Signature | None
 
 
-class LinkMessage(_JobMessage):
-    """A swarm's verifier reveals a link of its hash chain, and so all earlier links. See `verification.draw`.
+class SettlementMessage(_JobMessage):
+    """A swarm's verifier gives its verdict on a closed sample. See `verifier.audits.settlements`.
 
     Attributes:
-        verifier: The verifier's account.
-        number: The number of the record whose draws the link decides, counted from 1.
+        settlement: The verdict. The outcome `PENDING` says that this verifier cannot replay the sample.
+        signature: The signature of the settlement's EIP-712 digest, for the contract. Without it, the message only
+            tells the other verifiers the result of this verifier's own replay.
+        reason: Why the sample has not passed, for display.
     """
 
-    kind: Literal["link"] = "link"
-    verifier: Address
-    number: Uint32
-    link: Digest
+    kind: Literal["settlement"] = "settlement"
+    settlement: Settlement
+    signature: Signature | None
+    reason: PrintableText = ""
 
 
-class PaidStep(StepEvidence):
-    """The evidence of a swarm's false step that a record has paid. `round` is that record's number, counted from 1."""
+class RecordedStep(StepEvidence):
+    """The evidence of a swarm's false step that is in a record.
+
+    Attributes:
+        round: The number of that record, counted from 1.
+        sample: The number of the sample that the step fails or spoils.
+    """
 
     round: Uint32
+    sample: Uint32
 
 
 class FindingMessage(_JobMessage):
@@ -442,7 +451,7 @@ class FindingMessage(_JobMessage):
         evidence: The digest of an `EvidenceIndex`, if the step is a violation and will be reported.
         ema: The EMA check's values up to the refused step. None for a malformed or incomplete step, which gets no
             EMA check.
-        paid: The false step, if it was audited after its record. The other verifiers replay it from this evidence,
+        recorded: The false step, if it was audited after its record. The other verifiers replay it from this evidence,
             because the coordinator has deleted the blobs of its round.
     """
 
@@ -456,7 +465,7 @@ class FindingMessage(_JobMessage):
     reason: PrintableText
     evidence: Digest | None
     ema: EmaHistory | None = None
-    paid: Annotated[PaidStep | None, _OMIT_NONE] = None
+    recorded: Annotated[RecordedStep | None, _OMIT_NONE] = None
 
     @property
     def blobs(self) -> tuple[str, ...]:
@@ -567,7 +576,7 @@ Message = (
     | AllClearMessage
     | VoteMessage
     | AuditMessage
-    | LinkMessage
+    | SettlementMessage
     | FindingMessage
     | ValidationLossMessage
     | ReportMessage
@@ -579,9 +588,9 @@ M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
 VERDICTS_TOPIC: Final = "verdicts"
-"""The topic of cuts, all-clears, votes, findings and validation losses."""
+"""The topic of cuts, all-clears, votes, settlements, findings and validation losses."""
 PROOFS_TOPIC: Final = "proofs"
-"""The topic of the proofs of audits, and of the links that decide a swarm's draws."""
+"""The topic of the proofs of audits."""
 NEWCOMERS_TOPIC: Final = "newcomers"
 """The topic of qualifying steps."""
 CASES_TOPIC: Final = "cases"
@@ -611,7 +620,7 @@ def find_topic(message: Message, num_stages: int) -> str:
         return stage_topic(message.exchange.run, 0)
     if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
-    if isinstance(message, AuditMessage | LinkMessage):
+    if isinstance(message, AuditMessage):
         return PROOFS_TOPIC
     return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
 

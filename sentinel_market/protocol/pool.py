@@ -52,10 +52,16 @@ class Proposal(JsonModel):
 
 @dataclass(frozen=True, kw_only=True)
 class Pledge:
-    """A backer's pledges to one pool, in sum. `settled` says whether it has got its refund from the full pool."""
+    """A backer's pledges to one pool, in sum.
+
+    Attributes:
+        refunded: What it has got back from the full pool so far.
+        settled: Whether it has got its final refund. While the job has held or frozen pay, more can follow.
+    """
 
     backer: str
     amount: int
+    refunded: int = 0
     settled: bool
 
 

@@ -8,6 +8,7 @@ needed. Verifiers end the round with `build_roster` and `build_record`. A roster
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,6 +27,10 @@ _UNRECORDED_ROUNDS: Final = 3
 _MIN_UNRECORDED_STEPS: Final = 16
 _AWAITED_AUDITS: Final = 8
 """Time limits allow for this many extra audits in a round, because draws and flags make their number vary."""
+_MAX_AUDIT_RATE: Final = 0.25
+"""The highest probability that a single replica's step is drawn, unless the job audits every step."""
+_CHURN_SHARE: Final = 1 / 20
+"""Time limits allow for new accounts in this share of a swarm's slots in each round. Each may close a sample."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """The step time assumed for a worker that has reported no time. Any reported time is shorter."""
 
@@ -51,16 +56,27 @@ def max_unrecorded_seconds(spec: JobSpec) -> int:
 
 def max_stall_seconds(spec: JobSpec) -> int:
     """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
-    num_audits = _AWAITED_AUDITS
-    if not spec.round_kind.runs_ahead:  # The workers are idle during all audits of the round.
-        num_audits += count_round_audits(spec)
     rounds = spec.rounds
-    return spec.max_wait_seconds + rounds.record_seconds + rounds.reply_seconds + num_audits * rounds.audit_seconds
+    seconds = spec.max_wait_seconds + rounds.record_seconds + rounds.reply_seconds
+    num_audits = _AWAITED_AUDITS
+    if not spec.round_kind.runs_ahead:
+        # The workers are idle during all audits of the round, and while a record without work waits a round's time.
+        num_audits += count_round_audits(spec)
+        seconds += rounds.seconds
+    return seconds + num_audits * rounds.audit_seconds
 
 
 def count_round_audits(spec: JobSpec) -> int:
-    """Return the audits in a usual round: for each stage, the random audits and one flagged or last audit."""
-    return spec.parallelism.stages * (1 + spec.round_kind.drawn_audits(audit_rate(spec)))
+    """Return the audits for which a usual vote may wait, including one flagged or last audit of each stage."""
+    if spec.round_kind.holds_pay:
+        # A vote waits for the samples that one earlier record has closed, and for those beyond the limit.
+        num_replays = min(spec.verification.samples_per_record, spec.num_slots)
+        num_replays += math.ceil(_CHURN_SHARE * spec.num_slots)
+        if spec.audits_every_step:
+            num_replays += spec.parallelism.replicas
+    else:
+        num_replays = int(audit_rate(spec) * spec.rounds.steps)
+    return spec.parallelism.stages * (1 + num_replays)
 
 
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
@@ -349,22 +365,20 @@ def build_record(
 
 
 def audit_rate(spec: JobSpec) -> float:
-    """Return the probability that a verifier picks a given update for a random audit."""
+    """Return the probability that a verifier picks a given update for a random audit before its record."""
     if spec.audits_every_step:
         return 1.0
-    round_steps = spec.parallelism.replicas * spec.training.local_steps
-    rate = spec.verification.num_audits * round_steps / spec.training.steps
-    return min(rate, spec.round_kind.max_audit_rate)
+    if spec.round_kind.holds_pay:  # A swarm's samples are audited after their records.
+        return 0.0
+    return min(spec.verification.num_audits / spec.training.steps, _MAX_AUDIT_RATE)
 
 
 def audited_share(spec: JobSpec) -> float:
-    """Return the expected share of steps that one verifier audits at random, with the last audit of each round.
+    """Return the expected share of a single replica's steps that a verifier draws, with the last audit of each round.
 
     Qualifying steps, flagged steps and the audits of rounds that end early come on top.
     """
     rate = audit_rate(spec)
-    if spec.round_kind.draws_after_record:
-        return rate
     round_steps = max_round_steps(spec)
     # The last audit adds one step to a round, unless all of its steps were drawn already.
     return rate + (1.0 - rate**round_steps) / round_steps

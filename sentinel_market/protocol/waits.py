@@ -255,6 +255,11 @@ def describe_removal(account: str) -> str:
     return f"the network's owner has removed the verifier {short_address(account)} for good; join with another --key"
 
 
+def shorten_reason(reason: str) -> str:
+    """Return a participant's reason as a part of a status line."""
+    return reason[:_MAX_REASON_LENGTH].rstrip(". ") or "it gives no reason"
+
+
 def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_seconds: int) -> str:
     refusals = [seen for seen in verifiers.values() if seen.status.state == "refused"]
     refused = [f"Verifier {short_address(seen.status.account)} refuses the job: {_reason(seen)}." for seen in refusals]
@@ -303,9 +308,7 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: in
     wanted = "a worker" if stages == 1 else f"workers in {len(empty)} of {stages} pipeline stages"
     if min_replicas > 1:
         wanted = f"{min_replicas - len(job.holders)} more of the {min_replicas} workers that the swarm needs"
-    is_rising = any(slot.price < job.terms.highest_price for slot in slots)
-    outlook = "The price is rising" if is_rising else "The price is at its highest"
-    sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}.", f"{outlook}."]
+    sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}."]
     if not job.holders:
         sentences.append(f"If none comes, the job closes {_within(job.closes_at - job.time)}, with a refund.")
     return " ".join([*sentences, *_describe_skips(job, statuses)])
@@ -365,7 +368,7 @@ def _describe_awaited(
 
 
 def _reason(seen: SeenStatus) -> str:
-    return seen.status.reason[:_MAX_REASON_LENGTH].rstrip(". ") or "it gives no reason"
+    return shorten_reason(seen.status.reason)
 
 
 def _for(seconds: int) -> str:

@@ -16,21 +16,24 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from sentinel_market.submitter.backing import PoolReview
+    from sentinel_market.submitter.books import Books
     from sentinel_market.submitter.client import Client
     from sentinel_market.submitter.cost import Cost
-    from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError
+    from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError, NoSuccessError
     from sentinel_market.submitter.options import Options
     from sentinel_market.submitter.pool_handle import PoolHandle
     from sentinel_market.submitter.progress import JobProgress
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 
 __all__ = [
+    "Books",
     "Client",
     "Cost",
     "EarlierJob",
     "JobHandle",
     "JobProgress",
     "JobRefusedError",
+    "NoSuccessError",
     "Options",
     "PoolHandle",
     "PoolReview",
@@ -38,12 +41,14 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Books": "books",
     "Client": "client",
     "Cost": "cost",
     "EarlierJob": "quoting.quote",
     "JobHandle": "job_handle",
     "JobProgress": "progress",
     "JobRefusedError": "job_handle",
+    "NoSuccessError": "job_handle",
     "Options": "options",
     "PoolHandle": "pool_handle",
     "PoolReview": "backing",

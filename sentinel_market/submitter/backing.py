@@ -9,7 +9,7 @@ from typing import Final
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.protocol.costs.review import HIGH_RATIO, PriceComparison, compare_prices
+from sentinel_market.protocol.costs.review import HIGH_RATIO, PriceComparison, compare_prices, pool_needs_judges
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Proposal
 from sentinel_market.submitter.books import acceptance_fees, describe_pool
@@ -28,12 +28,14 @@ class PoolReview:
     Attributes:
         proposal: The organizer's own words, which nobody has checked.
         prices: Each part of the budget beside the network's price. It is empty if no verifier is online.
+        can_slash: Whether the network slashes in all compute classes of the job.
     """
 
     pool: Pool
     spec: JobSpec
     proposal: Proposal
     prices: tuple[PriceComparison, ...]
+    can_slash: bool
 
     @property
     def warnings(self) -> list[str]:
@@ -75,7 +77,7 @@ class PoolReview:
             table.append(f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}")
         notes = [
             "The network's prices count only the computation, and an honest swarm costs two or three times that. "
-            f"The fees of {show_amount(acceptance_fees(pool.terms))} are never refunded once the job is accepted.",
+            f"Once the job is accepted, start fees of {show_amount(acceptance_fees(pool.terms))} are never refunded.",
             *BACKER_LIMITS,
             *(f"WARNING: {warning}" for warning in self.warnings),
         ]
@@ -95,6 +97,11 @@ class PoolReview:
             raise ConfigError(f"pool {pool.number} takes no more pledges. {describe_pool(pool).rstrip('.')}")
         if self.spec.version != PROTOCOL_VERSION:
             raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
+        if pool_needs_judges(self.spec) and not self.can_slash:
+            raise ConfigError(
+                f"the verifiers would refuse the swarm of pool {pool.number}, because this network does not slash in "
+                "its compute class; ask the organizer for a pool with another --compute-class"
+            )
         fills_pool = amount >= pool.missing
         reaches_minimum = earlier + amount >= pool.min_pledge
         if amount == 0 or not (fills_pool or reaches_minimum):
@@ -111,7 +118,8 @@ def review_pool(chain: ChainClient, number: int) -> PoolReview:
     with connect_coordinator(chain) as coordinator:
         listings = coordinator.get_listings()
     prices = compare_prices(pool, spec, listings, gas_price=network.gas_price, storage_price=network.storage_price)
-    return PoolReview(pool=pool, spec=spec, proposal=proposal, prices=tuple(prices))
+    can_slash = all(map(network.slashes_in, spec.classes))
+    return PoolReview(pool=pool, spec=spec, proposal=proposal, prices=tuple(prices), can_slash=can_slash)
 
 
 def close_if_stalled(sender: ChainClient, pool: Pool) -> str:

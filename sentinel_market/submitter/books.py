@@ -2,21 +2,96 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration
 
 
+@dataclass(frozen=True, kw_only=True)
+class Books:
+    """Where a job's budget is, in base units. Print it to read the workers' pay.
+
+    Attributes:
+        budget: The submitter's payment. It is exactly the sum of the other amounts, without `returned`.
+        released: The pay that workers have got.
+        held: The pay that awaits its settlement.
+        frozen: The pay of failed and damaged samples. It awaits a slash, or the network's owner.
+        burnt: The pay of spoiled pipeline steps, which nobody gets.
+        returned: The pay that has gone back to the submitter. It is a part of `refunded` and `unspent`.
+        verifiers: The verifiers' earnings, with their start fees.
+        fees: The coordinator's fee, and the storage fee of the recorded steps.
+        refunded: The sum of the refunds so far.
+        unspent: The rest in escrow. The fees and the verifiers' price of held and frozen pay are still in it.
+    """
+
+    budget: int
+    released: int
+    held: int
+    frozen: int
+    burnt: int
+    returned: int
+    verifiers: int
+    fees: int
+    refunded: int
+    unspent: int
+
+    @property
+    def pay(self) -> dict[str, int]:
+        """The price of all recorded steps, by the state of that pay."""
+        return {state: getattr(self, state) for state in ("released", "held", "frozen", "burnt", "returned")}
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether the amounts are possible ones, and add up to the budget."""
+        spent = self.released + self.burnt + self.verifiers + self.fees
+        in_escrow = self.held + self.frozen + self.unspent
+        is_in_range = all(0 <= amount < 2**256 for amount in vars(self).values())
+        return is_in_range and spent + in_escrow + self.refunded == self.budget
+
+    def __str__(self) -> str:
+        parts = [f"{show_amount(amount)} {state}" for state, amount in self.pay.items() if amount]
+        return ", ".join(parts) or "none"
+
+    def to_json(self) -> dict[str, str]:
+        """Return the amounts as decimal strings, because they do not fit in a JavaScript number."""
+        return {name: str(amount) for name, amount in vars(self).items()}
+
+
+def read_books(job: Job, fee_bps: int) -> Books:
+    """Return a job's books. `fee_bps` is the coordinator's fee, in hundredths of a percent."""
+    pay = {state: steps * job.terms.price for state, steps in vars(job.payroll.steps).items()}
+    spent = job.spent(fee_bps)
+    return Books(
+        budget=job.budget,
+        **pay,
+        # The verifiers' pay does not follow from the terms, because a removed verifier is no longer paid.
+        verifiers=job.paid - pay["released"] - pay["burnt"],
+        fees=spent - job.paid,
+        refunded=job.refund,
+        unspent=job.budget - spent - pay["held"] - pay["frozen"] - job.refund,
+    )
+
+
 def acceptance_fees(terms: Terms) -> int:
-    """Return the start fees and the storage fee, which the acceptance pays and which are not refunded."""
-    return terms.start_fee * len(terms.verifiers) + terms.storage_fee
+    """Return the start fees, which the acceptance pays and which are not refunded."""
+    return terms.start_fee * len(terms.verifiers)
+
+
+def undecided_pay(job: Job) -> int:
+    """Return the held and the frozen pay, which a refund leaves in escrow."""
+    return (job.payroll.steps.held + job.payroll.steps.frozen) * job.terms.price
 
 
 def describe_refund(job: Job) -> str:
     """Describe the refund of a closed job, or when and how it is due."""
     if job.refunded:
         return f"Job {job.number} is over, and the rest of its budget has returned."
+    if job.has_ended and undecided_pay(job):
+        again = _describe_later_refund(job, f"`sentinel job close {job.number}`")
+        return f"Job {job.number} is over, and {show_amount(job.refund)} of its budget has returned. {again}"
     if job.has_ended:
         when = "now"
     else:
@@ -45,6 +120,14 @@ def describe_pool(pool: Pool) -> str:
     if job is None or pool.state == "expired":
         return f"{name} has closed without a job, and {refund} returns each pledge."
     if pool.state == "ended":
-        return f"{name} has paid for job {job.number}, and {refund} returns each backer's share of the rest."
+        text = f"{name} has paid for job {job.number}, and {refund} returns each backer's share of the rest."
+        return f"{text} {_describe_later_refund(job, refund)}" if undecided_pay(job) else text
     when = f"in at most {format_duration(job.ends_at - job.time)}" if job.is_closed else "after the job"
     return f"{name} pays for job {job.number}. {refund} returns each backer's share of the rest {when}."
+
+
+def _describe_later_refund(job: Job, command: str) -> str:
+    return (
+        f"Pay of {show_amount(undecided_pay(job))} is still held or frozen. If a slash or the network's owner returns "
+        f"some of it, run {command} again."
+    )

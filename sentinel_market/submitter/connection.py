@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import ExitStack, closing
 from functools import cached_property
 from getpass import getpass
@@ -16,9 +17,12 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering_folder import AnsweringFolder
+from sentinel_market.submitter.books import describe_refund, undecided_pay
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings
+
+log = logging.getLogger(__name__)
 
 
 class Connection:
@@ -90,10 +94,16 @@ class Connection:
             self._posters[job.id] = submitter.find_poster(self.chain, job)
         return self.moved_folder is None and self._posters[job.id] == self.identity.account
 
+    def collect_refund(self, job: Job) -> None:
+        """Collect the refund of a job that is over, and tell its submitter if another refund may follow."""
+        submitter.collect_refund(self.sender, job)
+        if undecided_pay(job) and job.submitter == self.identity.account:
+            log.warning(describe_refund(self.sender.market.get_job(job.id)))
+
     def collect_due_refunds(self) -> None:
         """Collect the refund of each job in `awaiting_refund` that is over."""
         for job_id in list(self.awaiting_refund):
             job = self.chain.market.get_job(job_id)
             if job.is_over:
-                submitter.collect_refund(self.sender, job)
+                self.collect_refund(job)
                 self.awaiting_refund.remove(job_id)

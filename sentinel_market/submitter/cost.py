@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sentinel_market.protocol.costs.fees import record_cost
+from sentinel_market.protocol.costs.fees import record_cost, samples_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 
@@ -16,10 +16,10 @@ class Cost:
     Attributes:
         total: What the budget pays, which is exactly the sum of the parts. The gas of the submitter's own transactions
             is paid in the chain's coin, and is not included.
-        workers: The workers' pay.
+        workers: The workers' released and burnt pay. Held and frozen pay is no cost yet.
         verifiers: The verifiers' pay with their start fees, less `gas`.
-        gas: The part of the verifiers' pay that covers the gas of the round records. It is not measured, but
-            calculated from the size of the records, at the gas price in the network's manifest.
+        gas: The part of the verifiers' pay that covers the gas of records and settlements. It is not measured, but
+            calculated from their size and number, at the gas price in the network's manifest.
         fees: The coordinator's fee and the storage fee.
     """
 
@@ -43,19 +43,17 @@ class Cost:
 def read_cost(history: JobHistory) -> Cost:
     """Return what the chain has paid so far, from a refreshed history."""
     job = history.job
-    workers = gas = 0
+    books = history.books
+    gas = samples_cost(job.payroll.num_samples, len(job.terms.verifiers), history.chain.network.gas_price)
     for record in history.records:
-        workers += sum(work.steps * history.leases[work.worker].price for work in record.work)
         gas += record_cost(
             history.spec,
             len(job.terms.verifiers),
             history.chain.network.gas_price,
             num_staffed=len(record.work) // job.terms.stages,
         )
-    # The verifiers' pay does not follow from the terms, because a removed verifier is no longer paid.
-    return split_cost(
-        job.spent(history.chain.deployment.coordinator_fee_bps), workers=workers, verifiers=job.paid - workers, gas=gas
-    )
+    total = job.spent(history.chain.deployment.coordinator_fee_bps)
+    return split_cost(total, workers=books.released + books.burnt, verifiers=books.verifiers, gas=gas)
 
 
 def split_cost(total: int, *, workers: int, verifiers: int, gas: int) -> Cost:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, find_best
 from sentinel_market.engine.config.spec import PPM, ComputeClass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
@@ -25,11 +25,11 @@ from sentinel_market.protocol.messages import (
     AnswerMessage,
     AuditMessage,
     FindingMessage,
-    LinkMessage,
     Message,
     Reason,
     ReportMessage,
     RulingMessage,
+    SettlementMessage,
     Signed,
     UpdateMessage,
     ValidationLossMessage,
@@ -37,7 +37,10 @@ from sentinel_market.protocol.messages import (
     collect_drops,
     find_agreed_points,
 )
-from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
+from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, is_saved, max_unrecorded_steps, plan_round
+from sentinel_market.protocol.settlement import Outcome, Payroll, Sample
+from sentinel_market.protocol.verdict import Verdict, judge_job
+from sentinel_market.submitter.books import Books, read_books
 from sentinel_market.submitter.records import (
     RecordedRound,
     UnauditedSteps,
@@ -45,15 +48,17 @@ from sentinel_market.submitter.records import (
     read_metrics,
     read_recorded_metrics,
 )
+from sentinel_market.submitter.statement import UNDECIDED_OUTCOMES, sum_samples
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
-from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records, is_convicted
+from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
 
 _MAX_READING_SECONDS: Final = 600
+_MAX_READS: Final = 3
 # A verifier votes again when it has accepted more steps, so several of its votes can wait for a record.
 _MAX_WAITING_VOTES: Final = 16
-_VERIFIER_MESSAGES: Final = (VoteMessage, FindingMessage, ValidationLossMessage, ReportMessage)
+_VERIFIER_MESSAGES: Final = (VoteMessage, SettlementMessage, FindingMessage, ValidationLossMessage, ReportMessage)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +93,7 @@ class JobHistory:
     Attributes:
         job: The job as the chain last showed it.
         rounds: The rounds that have a record, oldest first.
-        block_hashes: The hash of the block of each record.
+        samples: A swarm's samples, with the outcome of each.
         leases: Every lease so far, with the worker's account and signing key.
         classes: The job's compute classes that each lease states in its updates.
         votes: The votes for the records on the chain, by the record's number and the verifier's account.
@@ -110,7 +115,9 @@ class JobHistory:
     def _reset(self) -> None:
         """Start with nothing read from the chain or the feed."""
         self.rounds: list[RecordedRound] = []
-        self.block_hashes: list[str] = []
+        self.samples: list[Sample] = []
+        self._payroll = Payroll()  # The payroll when the samples were read.
+        self._replay_errors: dict[int, dict[str, str]] = defaultdict(dict)  # by sample, and by verifier
         self.leases: dict[LeaseId, Lease] = {}
         self.classes: dict[LeaseId, set[ComputeClass]] = defaultdict(set)
         self.metrics: dict[int, StepMetrics] = {}
@@ -144,6 +151,21 @@ class JobHistory:
         Raises:
             ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
         """
+        # Proofs and votes can arrive between the last page and the record or settlement that they belong to.
+        for _ in range(_MAX_READS):
+            self._read_feed()
+            before = self._job_before_feed
+            has_just_ended = self.job.rounds > before.rounds and self.job.has_ended
+            has_new_settlement = bool(self.samples) and self.job.payroll.steps.released != before.payroll.steps.released
+            if not has_just_ended and not has_new_settlement:
+                break
+        if self.samples and self.job.is_settled and not self._job_before_feed.is_settled:
+            self._read_feed()  # A verdict of success must not miss a vote.
+        self.metrics = self.metrics_until(len(self.rounds))
+        for replica, cursors in self._open_steps():
+            self.metrics |= read_metrics(replica, cursors, self._stated)
+
+    def _read_feed(self) -> None:
         job_before_feed = self.job
         try:
             for page in read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
@@ -156,11 +178,6 @@ class JobHistory:
             self._read_chain()
             raise
         self._job_before_feed = job_before_feed
-        if self.job.rounds > job_before_feed.rounds and self.job.has_ended:
-            self.refresh()  # The proofs of the last record may have arrived between the last page and that record.
-        self.metrics = self.metrics_until(len(self.rounds))
-        for replica, cursors in self._open_steps():
-            self.metrics |= read_metrics(replica, cursors, self._stated)
 
     @property
     def spec(self) -> JobSpec:
@@ -221,19 +238,40 @@ class JobHistory:
         return count_due_records(self.spec, self._job_before_feed)
 
     @property
-    def convicted(self) -> tuple[LeaseId, ...]:
-        """The leases that at least two verifiers have found faulty."""
-        return tuple(lease.id for lease in self.leases.values() if is_convicted(lease, self.job.terms.threshold))
+    def accounts(self) -> dict[LeaseId, str]:
+        """The account of each lease."""
+        return {lease.id: lease.worker for lease in self.leases.values()}
+
+    @property
+    def books(self) -> Books:
+        """Where the job's budget is."""
+        return read_books(self.job, self.chain.deployment.coordinator_fee_bps)
+
+    @property
+    def verdict(self) -> Verdict:
+        """Whether the job is a success."""
+        return judge_job(self.job, voted_damaged=_is_damage(self._failure))
+
+    @property
+    def unreplayable(self) -> dict[Sample, str]:
+        """The held samples that too few verifiers can replay, each with one verifier's reason."""
+        num_spare = len(self.job.terms.verifiers) - self.job.terms.threshold
+        samples = {}
+        for sample in self.samples:
+            errors = self._replay_errors.get(sample.number, {})
+            if sample.outcome is Outcome.PENDING and len(errors) > num_spare:
+                samples[sample] = next(iter(errors.values()))
+        return samples
 
     @property
     def audits(self) -> list[AuditTally]:
         """The owed and the proven audits of each verifier."""
-        return self.ledger.tally(self.convicted, due_records=self.due_records)
+        return self.ledger.tally(self.samples, self.accounts, due_records=self.due_records)
 
     @property
     def proofs(self) -> list[tuple[AuditMessage, Signed[UpdateMessage]]]:
-        """The valid proofs of paid updates, each with its update."""
-        return [(proof, update) for proof, update in self._proofs.values() if self.ledger.is_paid(update)]
+        """The valid proofs of recorded updates, each with its update."""
+        return [(proof, update) for proof, update in self._proofs.values() if self.ledger.is_recorded(update)]
 
     @property
     def unaudited(self) -> list[UnauditedSteps]:
@@ -254,7 +292,7 @@ class JobHistory:
 
     @property
     def failure(self) -> str:
-        """The verifiers' reason for ending the job early as a sentence, or ""."""
+        """The verifiers' reason for ending the job early, or for calling it damaged, as a sentence, or ""."""
         return self._failure.describe() if self._failure else ""
 
     @property
@@ -262,9 +300,13 @@ class JobHistory:
         if not self.rounds:
             return None
         record = self.rounds[-1].record
+        failures = [vote.failure for vote in self._list_votes(self.rounds[-1]) if vote.failure]
+        damage = next(filter(_is_damage, failures), None)
+        if damage and self.job.is_over:  # The damage may show only after the last step, or after the deadline.
+            return damage
         if not record.last or record.total_steps >= self.job.terms.steps:
             return None
-        return next((vote.failure for vote in self._list_votes(self.rounds[-1]) if vote.failure), None)
+        return next(iter(failures), None)
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
         """Return the metrics of the steps in the first `record` records."""
@@ -274,6 +316,40 @@ class JobHistory:
         for round_metrics in self._round_metrics[:record]:
             metrics |= round_metrics
         return metrics
+
+    def find_best_round(self) -> RecordedRound | None:
+        """Return the round whose checkpoint has the best validation result. Without any, it is the untrained one."""
+        rounds = [round_ for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]
+        untrained = next((round_ for round_ in rounds if not round_.record.total_steps), None)
+        points = self.validation
+        best = find_best(points)
+        if best and self.job.payroll.damaged:
+            # Cheap weights can have the lowest loss. A sample's first update began from the record before its own.
+            # The owner's decision or a slash hides which sample was damaged, so those samples count too.
+            suspect = (Outcome.DAMAGED, Outcome.RETURNED, Outcome.GRANTED)
+            first = min((sample.first_round for sample in self.samples if sample.outcome in suspect), default=0)
+            kept = set()  # The coordinator deletes the other checkpoints.
+            for round_ in rounds:
+                record = round_.record
+                is_kept = record.checkpoint == best.checkpoint or is_saved(self.spec, record)
+                if round_.number < first - 1 and (is_kept or self.spec.rounds.keep_history):
+                    kept.add(record.checkpoint)
+            best = find_best(point for point in points if point.checkpoint in kept or not point.steps)
+        if best is None:
+            return untrained
+        return next(round_ for round_ in rounds if round_.record.checkpoint == best.checkpoint)
+
+    def describe_verdict(self) -> str:
+        """Return the verdict as sentences. If the last model is not to be trusted, they name the best checkpoint."""
+        number = self.job.number
+        text = f"Job {number} is {self.verdict.describe()}."
+        if not self.verdict.distrusts_model:
+            return text
+        best = self.find_best_round()
+        checkpoint = "the one that it started from"
+        if best and best.record.total_steps:
+            checkpoint = f"the one after step {self.spec.start.steps + best.record.total_steps:,}"
+        return f"{text} Its best checkpoint is {checkpoint}, and `sentinel job continue {number}` goes on from there."
 
     def describe_unaudited(self) -> list[str]:
         """Return a warning for each worker in `unaudited`."""
@@ -327,6 +403,7 @@ class JobHistory:
         self.job = job
         self._read_leases()
         self._read_records()
+        self._read_samples()
         self._read_slashes()
 
     def _handle_reorg(self) -> None:
@@ -357,7 +434,7 @@ class JobHistory:
         parent = self._open_plan.parent if self._open_plan else self.job.id
         if parent == self.job.newest_record:
             return
-        for record, block_hash in reversed(list(self.chain.market.iter_record_blocks(self.job, after=parent))):
+        for record in self.chain.market.list_records(self.job, after=parent):
             plan = self._open_plan or plan_round(self.job.id, self.spec, None, self.job.id)
             if record.parent != plan.parent:
                 self._handle_reorg()
@@ -365,8 +442,7 @@ class JobHistory:
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
-            self.block_hashes.append(block_hash)
-            self.ledger.add_record(record, block_hash)
+            self.ledger.add_record(record)
         self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
 
     def _add_round(self, round_: RecordedRound) -> None:
@@ -382,6 +458,22 @@ class JobHistory:
         for verifier in list(self._waiting_votes):
             for vote in self._waiting_votes.pop(verifier):
                 self._add_vote(verifier, vote)
+
+    def _read_samples(self) -> None:
+        """Read the samples again, from the first one that can still change."""
+        payroll = self.job.payroll
+        if payroll == self._payroll or not self.job.terms.round_kind.holds_pay:
+            return
+        samples = []
+        for sample in self.samples[: payroll.closed_samples]:
+            if not sample.is_closed or sample.outcome in UNDECIDED_OUTCOMES:
+                break
+            samples.append(sample)
+        samples += self.chain.market.list_samples(self.job, first=len(samples) + 1)
+        if sum_samples(samples) != payroll.steps:  # A reorganization can undo a settlement.
+            samples = self.chain.market.list_samples(self.job)
+        self.samples = samples
+        self._payroll = payroll
 
     def _read_slashes(self) -> None:
         num_slashed = sum(lease.slashed for lease in self.leases.values())
@@ -408,9 +500,6 @@ class JobHistory:
                 self._add_answer(signed.signer, signed.message)
             elif isinstance(signed.message, AuditMessage):
                 self._add_proof(signed.message)
-            elif isinstance(signed.message, LinkMessage):
-                # Only the coordinator checks the sender, so a verifier cannot commit again by changing its hot key.
-                self.ledger.add_link(signed.message)
             else:
                 for verifier in self._find_verifiers(signed.signer):
                     self._add_verifier_message(verifier, signed)
@@ -468,7 +557,7 @@ class JobHistory:
         key = (proof.verifier, update.worker, update.run, update.cursor, proof.signature is None)
         is_expected = proof.verifier in self.job.terms.verifiers and self._is_from_member(signed.signer, update)
         # A swarm's worker can sign several versions of an update. Only one is kept, and the paid one wins.
-        if is_expected and (key not in self._proofs or self.ledger.is_paid(signed)):
+        if is_expected and (key not in self._proofs or self.ledger.is_recorded(signed)):
             self._proofs[key] = proof, signed
             self.ledger.add_proof(proof, signed)
 
@@ -495,6 +584,12 @@ class JobHistory:
         message = signed.message
         if isinstance(message, VoteMessage):
             self._add_vote(verifier, message)
+        elif isinstance(message, SettlementMessage) and message.settlement.sample <= len(self.samples):
+            errors = self._replay_errors[message.settlement.sample]
+            if message.settlement.outcome is Outcome.PENDING:
+                errors.setdefault(verifier, message.reason)
+            else:
+                errors.pop(verifier, None)
         elif isinstance(message, FindingMessage) and message.accused in self.leases:
             self._findings.setdefault((verifier, message.accused), message)
         elif isinstance(message, ValidationLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
@@ -512,9 +607,15 @@ class JobHistory:
         if round_ is None:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
-            self.votes.setdefault(
-                (round_.number, verifier), RecordedVote(drops=collect_drops([vote]), failure=vote.failure)
-            )
+            key = round_.number, verifier
+            # A verifier repeats its last vote if it finds the damage only later. It cannot take that back.
+            if key not in self.votes or _is_damage(vote.failure):
+                drops = self.votes[key].drops if key in self.votes else collect_drops([vote])
+                self.votes[key] = RecordedVote(drops=drops, failure=vote.failure)
+
+
+def _is_damage(failure: Reason | None) -> bool:
+    return failure is not None and failure.cause is Cause.DAMAGED
 
 
 def read_pages(

@@ -8,6 +8,7 @@ from typing import Final
 
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps
 from sentinel_market.utils.amounts import show_amount
@@ -15,6 +16,13 @@ from sentinel_market.utils.text import format_count, short_address
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
 
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
+_FATES: Final = {
+    Outcome.FAILED: "is frozen, because its audit has failed. A slash returns it to the budget",
+    Outcome.SPOILED: "is burnt, because another stage of its pipeline was false",
+    Outcome.DAMAGED: "is frozen, because its step began from damaged weights",
+    Outcome.RETURNED: "has returned to the budget",
+    Outcome.GRANTED: "was released by the network's owner",
+}
 
 
 def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = None) -> list[str]:
@@ -41,6 +49,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
             notes.append(describe_event("open", None, worker=worker))
         else:
             notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
+    notes += _describe_samples(history)
     for tally in history.audits:
         if tally.overdue:  # With counts, the line would change and be shown again after each record.
             notes.append(
@@ -79,6 +88,20 @@ def _describe_stages(history: JobHistory) -> list[str]:
     lines = []
     for lease in history.leases.values():
         lines.append(f"Worker {lease.worker} took stage {lease.id.slot} with a stake of {stake}.")
+    return lines
+
+
+def _describe_samples(history: JobHistory) -> list[str]:
+    """Return a line for each sample whose pay no audit will release."""
+    unreplayable = history.unreplayable
+    lines = []
+    for sample in history.samples:
+        fate = _FATES.get(sample.outcome)
+        if sample in unreplayable:
+            fate = f"stays held, because its step cannot be replayed ({unreplayable[sample].rstrip('.')})"
+        if fate:
+            pay = show_amount(sample.steps * history.job.terms.price)
+            lines.append(f"Sample {sample.number}: The pay of {pay} for worker {sample.worker} {fate}.")
     return lines
 
 

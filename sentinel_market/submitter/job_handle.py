@@ -31,7 +31,9 @@ from sentinel_market.submitter.progress import (
     awaits_last_loss,
     describe_refusals,
     find_absent_verifiers,
+    find_settling_obstacle,
     is_refused,
+    is_settlement_overdue,
     read_progress,
 )
 from sentinel_market.submitter.pull import download_checkpoint, pull_result
@@ -67,6 +69,10 @@ class JobRefusedError(ConfigError):
     """The verifiers have refused a job, or did not answer in time. The message gives their reasons."""
 
 
+class NoSuccessError(FatalError):
+    """A swarm is damaged, at most half of its steps were released, or it cannot be settled now. It has a result."""
+
+
 class JobHandle:
     """A job on a network. Get it from `Client.post` or `Client.job`, and use it while the client is open.
 
@@ -97,7 +103,7 @@ class JobHandle:
         return f"JobHandle(number={self.number})"
 
     def follow(self, interval: float = 2.0, **code: Any) -> Iterator[JobProgress]:
-        """Report the job's progress until it has ended, and then collect the refund of its unspent budget.
+        """Report the job's progress until it is settled, and then collect the refund of its unspent budget.
 
         While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
         stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
@@ -118,6 +124,7 @@ class JobHandle:
             JobRefusedError: The verifiers did not accept the job.
             RewardError: The code has failed, and the job is suspended until you follow it with corrected code.
             DivergedError: Training gave NaN or Inf.
+            NoSuccessError: The job is damaged, at most half of its steps were released, or its settling has stopped.
             FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
         """
         code = self._posted_code | code
@@ -162,6 +169,8 @@ class JobHandle:
     ) -> RunRecord:
         """Write the job's newest checkpoint to a folder that `transformers` and `peft` load, even while it runs.
 
+        Before the last settlement, the result warns that it is not settled yet. Write it again for the verdict.
+
         Args:
             folder: A new or empty folder.
             merge: Write the full model instead of an adapter.
@@ -197,7 +206,8 @@ class JobHandle:
         """Stop the job, and collect the refund. Finished work is still paid.
 
         Returns:
-            The job as the chain shows it. If it is not `refunded`, it awaits a last record: call this again later.
+            The job as the chain shows it. If it is not `refunded`, it awaits a last record, or some pay is held or
+            frozen. Then call this again later.
 
         Raises:
             ConfigError: There is no such job, or another account has posted it.
@@ -207,7 +217,7 @@ class JobHandle:
         return submitter.close_and_refund(self._connection.sender, job)
 
     def history(self) -> JobHistory:
-        """Read the job's history: its records, losses, refused steps and slashes.
+        """Read the job's history: its records, losses, refused steps and slashes, its `books` and its `verdict`.
 
         Returns:
             The job's history. Later calls refresh and return the same object.
@@ -239,6 +249,8 @@ class JobHandle:
 
     def fetch_checkpoint(self) -> EarlierJob:
         """Find the job's newest checkpoint. The job may be of an earlier protocol.
+
+        If the job is damaged, or at most half of its steps were released, its best checkpoint is taken instead.
 
         A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
         The new job avoids this job's absent verifiers. Posting the new job closes this one, if this one is yours.
@@ -330,13 +342,17 @@ class JobHandle:
                     job = self.close()
                     progress = replace(progress, wait=None)
                 is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
+                is_settling = not job.is_settled and not find_settling_obstacle(history, statuses)
             except RecoverableError as error:
                 self._raise_if_stranger(error, job)
+                is_settling = job.payroll.num_samples > 0  # Without its votes, a swarm has no verdict.
+                if is_settling and job.is_over and is_settlement_overdue(job, spec):
+                    raise
                 wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
                 progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
                 is_loss_pending = False
             yield progress
-            if job.is_over and not is_loss_pending:
+            if job.is_over and not is_loss_pending and not is_settling:
                 break
             pause(max(0.0, next_report - time.monotonic()), job, spec)
         self._finish(job, statuses)
@@ -390,7 +406,7 @@ class JobHandle:
         is_refunded = self._connection.is_own(job)
         if is_refunded:
             try:
-                submitter.collect_refund(self._connection.sender, job)
+                self._connection.collect_refund(job)
                 self._connection.collect_due_refunds()
             except (RecoverableError, UserError) as error:  # The model matters more than the refund, which can wait.
                 log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
@@ -415,6 +431,14 @@ def raise_if_failed(
             f"{ended}, because training diverged to NaN or Inf; start again with a lower --learning-rate, or with "
             "--audit all if a worker was slashed"
         )
+    if history and history.verdict.distrusts_model:
+        details = f" The verifiers say: {history.failure}" if history.failure not in history.verdict.reason else ""
+        raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip("."))
+    if history and history.verdict.state == "settling":
+        raise NoSuccessError(
+            f"job {job.number} is not settled yet, and {find_settling_obstacle(history, statuses) or 'pay is held'}; "
+            f"run `sentinel job watch {job.number}` later, or ask the network's owner to decide the held pay"
+        )
     if job.recorded_steps == job.terms.steps:
         return
     if job.lacks_verifiers:
@@ -436,6 +460,6 @@ def raise_if_failed(
             "`sentinel job continue`, and keep that command running"
         )
     if job.closes_for_lack_of_workers:
-        raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
+        raise FatalError(f"{ended}, because it had no worker for a day; offer more with --price")
     cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
     raise FatalError(f"{ended}, because it {cause}")

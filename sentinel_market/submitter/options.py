@@ -90,38 +90,25 @@ class Options(TrainOptions):
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot. One replica gets at most a quarter of its steps, plus one audit per round. "
-        "Default: 20, or 0 with a slow verifier. A swarm gets enough that a slash costs a cheat twice its expected "
-        "pay, which is about 6 per stage.",
+        "Random audits per slot of a single replica, which gets at most a quarter of its steps, plus one audit per "
+        "round. Default: 20, or 0 with a slow verifier.",
         group=_PARTIES,
         inherit="given",
     )
 
     budget: Amount | None = option(
         None,
-        "Maximum total cost, which may lower the highest price. Default: what the job needs.",
+        "Maximum total cost, which may lower the price of a step. Default: what the job needs.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
     )
-    opening_price: Amount | None = option(
+    price: Amount | None = option(
         None,
-        "Price of a step at which the auction of a slot opens. Default: what the cheapest suitable workers ask. "
-        "A swarm has no auction.",
+        "Pay of a worker for a step. Default: at least 1.25 times what the cheapest suitable workers ask.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
-    )
-    highest_price: Amount | None = option(
-        None,
-        "Price at which the auction ends, or the one price of a swarm. Default: at least twice the workers' price, or "
-        "1.25 times in a swarm.",
-        group=_PRICES,
-        inherit="never",
-        metavar="AMOUNT",
-    )
-    auction_seconds: Annotated[int, Field(ge=0, le=1_000_000)] | None = option(
-        None, "Time from the opening to the highest price. Default: 600.", group=_PRICES, inherit="never"
     )
     verifier_price: Amount | None = option(
         None,
@@ -132,8 +119,8 @@ class Options(TrainOptions):
     )
     stake: Amount | None = option(
         None,
-        "Stake that a worker reserves for a slot. A slash takes half. Default: the pay for all steps of the slot, or "
-        "the network's minimum if that is more. In a swarm, a lower stake needs more audits.",
+        "Stake that a worker reserves for a slot, from the network's minimum to the slot's whole pay. A slash takes "
+        "half. Default: that pay, or in a swarm a day's pay of the slot.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -229,10 +216,10 @@ class Options(TrainOptions):
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
                 "use --local-steps instead"
             )
-        if self.replicas > 1 and (self.opening_price or self.auction_seconds is not None):
+        if self.num_audits is not None and self.replicas > 1:
             raise ConfigError(
-                f"a swarm of {self.replicas} replicas has no auction; remove --opening-price and --auction-seconds, "
-                "and set its one price with --highest-price"
+                f"--num-audits is {self.num_audits}, but a swarm audits one sample for each payment; remove it, or use "
+                "--audit all in its place"
             )
         if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
             raise ConfigError(

@@ -95,11 +95,13 @@ class PoolHandle:
     def refund(self) -> int:
         """Take a pledge back from a pool that is not full, or get its share of the unspent budget after the job.
 
+        Held and frozen pay stays in escrow. If some of it is returned later, call this again.
+
         Returns:
             What has returned to the wallet, in base units.
 
         Raises:
-            UserError: The identity has nothing in the pool, or the pool's job may still need the money.
+            UserError: The identity has nothing to get back now, or the pool's job may still need the money.
         """
         return self._connection.sender.pools.refund(self.read().number)
 

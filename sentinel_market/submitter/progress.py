@@ -14,10 +14,16 @@ from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.protocol.samples import replay_seconds
+from sentinel_market.protocol.settlement import AWAITED_REPLAYS
 from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.protocol.verdict import Verdict
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence, verifier_statuses
+from sentinel_market.submitter.books import Books
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
@@ -29,6 +35,8 @@ from sentinel_market.utils.text import short_address
 _PACE_POLL_SECONDS: Final = 10
 _SILENCE_SHARE: Final = 0.01
 """Verifiers must be silent for at least this share of a job's planned time before we advise giving up on them."""
+_RESTART_SECONDS: Final = 120
+"""A silent verifier gets at least this long to come back and settle."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
 
@@ -40,13 +48,17 @@ class JobProgress(TrainProgress):
     Attributes:
         step: The steps that workers have published.
         seconds_left: The estimate on the job's web page. It is None during a wait, and until a round is paid.
-        recorded: The steps that are paid and in a checkpoint.
+        recorded: The steps that are in a record and in a checkpoint.
         paid: The earnings of workers and verifiers, in base units.
+        books: The released, held, frozen, burnt and returned pay, or None while the job cannot be read.
+        verdict: Whether the job is a success, or None while it cannot be read.
         failure: The verifiers' reason for ending the job early, or "". `JobHandle.follow` then raises it.
     """
 
     recorded: int = 0
     paid: int = 0
+    books: Books | None = None
+    verdict: Verdict | None = None
     failure: str = ""
 
 
@@ -59,9 +71,11 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         step=steps_before + min(job.terms.steps, max(history.steps_seen, job.recorded_steps)),
         recorded=steps_before + job.recorded_steps,
         paid=job.paid,
+        books=history.books,
+        verdict=history.verdict,
         failure=history.failure,
         notes=(*describe_incidents(history), *wait.skips),
-        wait=_add_advice(wait.text, history, statuses),
+        wait=_describe_settling(job) or _add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
     return add_metrics(progress, history.spec, history.metrics, history.validation)
@@ -80,6 +94,44 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     timeout = max(_LAST_LOSS_SECONDS, spec.rounds.timeout_seconds) + evaluation_seconds
     is_measured = any(point.steps == progress.steps for point in progress.validation)
     return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + timeout
+
+
+def is_settlement_overdue(job: Job, spec: JobSpec | None) -> bool:
+    """Return whether an ended job has had no settlement for longer than a replay and the wait for peers can take."""
+    limit = STALL_TIMEOUT_SECONDS
+    if spec is not None:
+        limit = max_stall_seconds(spec) + (1 + AWAITED_REPLAYS) * math.ceil(replay_seconds(spec))
+    return _seconds_without_settlement(job) > limit
+
+
+def find_settling_obstacle(history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
+    """Return why it is no use to wait for an ended job's held pay, as a phrase, or None."""
+    job = history.job
+    if not job.is_over or job.is_settled:
+        return None
+    if job.lacks_verifiers:
+        return "too few of its verifiers are still admitted"
+    if sum(sample.steps for sample in history.unreplayable) == job.payroll.steps.held:
+        return "its verifiers cannot replay the remaining samples"
+    silence = min(verifier_silence(job, statuses), _seconds_without_settlement(job))
+    if silence > max(_RESTART_SECONDS, CONTACT_PERIODS_TO_LEAVE * history.chain.network.contact_seconds):
+        return "too few of its verifiers are in contact"
+    return "its next settlement is overdue" if is_settlement_overdue(job, history.spec) else None
+
+
+def _seconds_without_settlement(job: Job) -> int:
+    return job.time - max(job.ends_at, job.payroll.settled_at)
+
+
+def _describe_settling(job: Job) -> str | None:
+    """Return the status line of an ended job with held pay. It counts in tenths, so that it seldom changes."""
+    if not job.is_over or job.is_settled:
+        return None
+    tenths = math.ceil(10 * job.payroll.steps.held / (job.recorded_steps * job.terms.stages))
+    return (
+        f"Settling: up to {10 * tenths} % of the pay awaits its audits. "
+        f"`sentinel job pull {job.number} FOLDER` gets the model before the verdict."
+    )
 
 
 def is_refused(job: Job, statuses: Sequence[SeenStatus]) -> bool:

@@ -30,6 +30,7 @@ from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, list_signers
+from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.blobs import write_blob
@@ -87,6 +88,9 @@ def pull_result(
 
     receipt = _make_receipt(history, number)
     run = _make_run_record(history, receipt, source)
+    if record is None and history.verdict.distrusts_model:
+        best = history.find_best_round()
+        run = run.model_copy(update={"continues_from_best": best is None or best.record.checkpoint != run.checkpoint})
     with staging_folder(folder) as staging:
         _save_checkpoint(history, staging, number)
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
@@ -121,6 +125,7 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
     """Return the receipt of the checkpoint in the record with this number."""
     records = tuple(history.records[:record])
     leases = [history.leases[worker] for worker in count_steps_by_lease(records)]
+    fee_bps = history.chain.deployment.coordinator_fee_bps
     receipt = Receipt(
         job_id=history.job.id,
         job_number=history.job.number,
@@ -130,11 +135,9 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
         allowed_workers=history.job.terms.allowed_workers,
         threshold=history.job.terms.threshold,
         records=records,
-        block_hashes=tuple(history.block_hashes[:record]),
-        links=tuple(history.ledger.links),
+        statement=Statement.from_job(history.job, history.samples, history.verdict, fee_bps=fee_bps),
         signers=list_signers(leases),
         unaudited=tuple(history.unaudited_until(record)),
-        convicted=history.convicted,
         due_records=history.due_records,
     )
     return receipt.with_proofs(proof for proof, _ in history.proofs)
@@ -150,6 +153,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
     # If the coordinator has lost messages, the known steps may begin late or end early.
     first = metrics.get(first_logged_step, {})
     last = metrics.get(steps - 1, {})
+    failures = [history.describe_verdict()] if history.verdict.distrusts_model else []
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
@@ -160,7 +164,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
         last_reward=last.get("reward"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
         provenance=_describe_provenance(history, receipt) | {"cost of the job": str(read_cost(history))},
-        warnings=receipt.warnings(),
+        warnings=(*failures, *receipt.warnings()),
     )
 
 
@@ -169,6 +173,8 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
     steps_by_account = receipt.steps_by_account()
     rows = {
         "job": str(receipt.job_number),
+        "verdict": history.verdict.describe(),
+        "workers' pay": str(history.books),
         # A class's name comes from a stranger's listing, so it must not be read as Markdown.
         "compute class": re.sub(r"[^\w .,()@+-]", " ", _describe_classes(history, receipt)),
         "replayed": "every step" if receipt.spec.audits_every_step else "only a sample of the steps",
@@ -201,7 +207,13 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
 
     Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it.
     The last checkpoint must also have an evaluation to compare with, except in a job that has ended early.
+    If the last checkpoint is not to be trusted, `JobHistory.find_best_round` decides alone.
     """
+    if history.verdict.distrusts_model:
+        round_ = history.find_best_round()
+        if round_ is None or round_.record.total_steps >= last.steps:
+            return None
+        return _write_subfolder(history, folder, round_.number, source=last.source, base_folder=base_folder)
     has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
     is_last_evaluated = any(point.checkpoint == last.checkpoint for point in last.validation)
     is_comparable = has_ended_early or is_last_evaluated

@@ -13,12 +13,13 @@ from pydantic import BaseModel, ConfigDict, Field
 from sentinel_market.engine.config.spec import Digest, StartSection
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import AuditMessage, LinkMessage
+from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.submitter.options import MAX_VERIFIERS
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
+from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
-from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
@@ -52,17 +53,16 @@ class Receipt(BaseModel):
         threshold: The number of them that must sign a record.
         allowed_workers: The only accounts that could read the job's data. The list is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
-        block_hashes: The hash of each record's block.
-        links: The links that a swarm's verifiers have revealed. The draws follow from the links and the block hashes.
+        statement: The job's verdict, books and samples when the result was written. A receipt of 0.28 has none.
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
-        convicted: The workers that at least two verifiers had found faulty when the result was written.
-        due_records: The number of records whose proofs were due by then. The chain cannot confirm that time.
+        due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
         audits: The owed and the proven audits of each verifier. They follow from the other fields.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
     """
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    # The receipts of 0.28 have more fields, for a kind of audit that is gone.
+    model_config = ConfigDict(extra="ignore", frozen=True)
 
     job_id: Digest
     job_number: int
@@ -72,11 +72,9 @@ class Receipt(BaseModel):
     threshold: int
     allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
-    block_hashes: tuple[str, ...]
-    links: tuple[LinkMessage, ...] = ()
+    statement: Statement | None = None
     signers: tuple[UpdateSigner, ...]
     unaudited: tuple[UnauditedSteps, ...] = ()
-    convicted: tuple[LeaseId, ...]
     due_records: int
     audits: tuple[AuditTally, ...] = ()
     proofs: tuple[AuditMessage, ...] = ()
@@ -87,7 +85,7 @@ class Receipt(BaseModel):
         return self.spec.checkpoint_after(self.records[-1].cursors, self.records[-1].checkpoint)
 
     def steps_by_account(self) -> dict[str, int]:
-        """Return the steps that each worker was paid for. In a pipeline, every stage counts each step."""
+        """Return the recorded steps of each worker. In a pipeline, every stage counts each step."""
         paid = count_steps_by_lease(self.records)
         steps: Counter[str] = Counter()
         for signer in self.signers:
@@ -95,7 +93,7 @@ class Receipt(BaseModel):
         return dict(steps)
 
     def warnings(self) -> tuple[str, ...]:
-        """Return a warning for each worker whose unaudited steps are in the model, and for missing proofs."""
+        """Return the warnings about a cheat's unaudited steps, about missing proofs, and about held pay."""
         warnings = [steps.describe(self.job_number, self.spec) for steps in self.unaudited]
         warnings += [
             f"{tally.describe()} So false steps may have gone unseen." for tally in self.audits if tally.overdue
@@ -106,29 +104,32 @@ class Receipt(BaseModel):
                 f"This result lacks the proof of {format_count(num_pending, 'audit')}, which it lists as not due yet. "
                 f"For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
+        if self.statement and any(sample.outcome is Outcome.PENDING for sample in self.statement.samples):
+            warnings.append(
+                f"Job {self.job_number} is not settled yet, so its last audits may still find false steps or damage. "
+                f"For its verdict, run `sentinel job pull {self.job_number} FOLDER` again later."
+            )
         return tuple(warnings)
 
     def with_proofs(self, proofs: Iterable[AuditMessage]) -> Receipt:
         """Return this receipt with the proofs of the updates that it pays, and with the `audits` that they show.
 
         Raises:
-            MalformedError: A proof or a link is invalid, or a record lacks its block hash.
+            MalformedError: A proof is invalid.
         """
-        if len(self.block_hashes) != len(self.records):
-            raise MalformedError("it needs one block hash for each record")
         ledger = AuditLedger(self.job_id, self.spec, self.verifiers, self.threshold)
-        for record, block_hash in zip(self.records, self.block_hashes, strict=True):
-            ledger.add_record(record, block_hash)
-        if not all(map(ledger.add_link, self.links)):
-            raise MalformedError("a link does not continue the hash chain of one of its verifiers")
+        for record in self.records:
+            ledger.add_record(record)
         keys = {signer.worker: signer.key for signer in self.signers}
         counted = []
         for proof in proofs:
             update = open_proof(proof)
-            if update.signer == keys.get(update.message.worker) and ledger.is_paid(update):
+            if update.signer == keys.get(update.message.worker) and ledger.is_recorded(update):
                 ledger.add_proof(proof, update)
                 counted.append(proof)
-        audits = ledger.tally(self.convicted, due_records=self.due_records)
+        samples = self.statement.samples if self.statement else ()
+        accounts = {signer.worker: signer.account for signer in self.signers}
+        audits = ledger.tally(samples, accounts, due_records=self.due_records)
         return self.model_copy(update={"audits": tuple(audits), "proofs": tuple(counted)})
 
     def rounds(self) -> list[RecordedRound]:

@@ -117,7 +117,7 @@ class ShardUpload:
 
 
 def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
-    """Choose the checkpoint from which another job continues this one.
+    """Choose the checkpoint from which another job continues: the newest, or the best if the verdict demands that.
 
     Verifiers store only some checkpoints at the coordinator. If the newest checkpoint is not stored, it is rebuilt here
     from the updates. The newest stored checkpoint is used instead in two cases: the rebuilt checkpoint would be too
@@ -130,13 +130,18 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
     spec = history.spec
     job = history.job
     source = CheckpointSource(history.coordinator, job.id, spec)
-    trained = [record for record in reversed(history.records) if record.total_steps]
+    number = max(history.checkpoint_records, default=0)
+    if history.verdict.distrusts_model:
+        log.warning(history.describe_verdict())
+        best = history.find_best_round()
+        number = best.number if best else 0
+    trained = [record for record in reversed(history.records[:number]) if record.total_steps]
     stored = next((record for record in trained if source.is_stored(record.checkpoint)), None)
     if trained and stored is not trained[0]:
         fits = spec.data.size + checkpoint_bytes(spec) <= history.coordinator.get_caps().max_unaccepted_job_bytes
         if fits and (spec.version == PROTOCOL_VERSION or stored is None):
             with suppress(MalformedError):  # With other numerics, the updates may not give the recorded checkpoint.
-                blobs = tuple(download_checkpoint(history, history.checkpoint_records[-1]))
+                blobs = tuple(download_checkpoint(history, number))
                 return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
         log.warning(
             "Job %d has %d steps, and its newest stored checkpoint has %d. The new job starts from that checkpoint. "
@@ -166,6 +171,8 @@ def fetch_adapter(history: JobHistory) -> Adapter:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
     warnings = history.describe_unaudited()
+    if history.verdict.distrusts_model or history.verdict.state == "settling":
+        warnings.append(history.describe_verdict())
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
     return replace(Adapter.from_blobs(f"job {job.number}", history.spec.train_spec, blobs), warnings=tuple(warnings))

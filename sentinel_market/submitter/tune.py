@@ -16,7 +16,7 @@ from sentinel_market.network.retry import retry_outages
 from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.cost import Cost
-from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError
+from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError, NoSuccessError
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.pool_handle import PoolHandle
 from sentinel_market.submitter.quoting.quote import Quote
@@ -85,7 +85,8 @@ def train_on_network(
         The job's handle, and its cost, or None if the network does not answer at the end.
 
     Raises:
-        SentinelError: See `Client.post`, `JobHandle.follow` and `JobHandle.result`.
+        SentinelError: See `Client.post`, `JobHandle.follow` and `JobHandle.result`. Before a `NoSuccessError`, the
+            result is still written.
     """
     pool = _await_pledges(client, quote, terminal) if quote.pool else None
     with closing(CurveReporter(report_to, quote.spec, run_name=folder.name)) as curves:
@@ -118,6 +119,13 @@ def train_on_network(
             terminal.print(f"  stop it:        sentinel job close {job.number} {key}")
             raise
         except (JobRefusedError, RewardError):
+            raise
+        except NoSuccessError:
+            try:
+                terminal.show_result(folder, job.result(folder, merge=merge))
+            except SentinelError as error:  # A failed download must not hide the verdict.
+                terminal.print_paragraph(f"The result is not written: {error}.")
+                terminal.print(pull)
             raise
         except SentinelError as error:
             terminal.print(f"\nIf job {job.number} has a checkpoint:\n{pull}")

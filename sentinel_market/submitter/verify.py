@@ -1,17 +1,20 @@
 """Verifies that a result folder holds the output of its job. This is `sentinel model verify`.
 
 The trainer compares the files and the weights with `run.json`. This module compares `run.json` with the receipt, checks
-the proofs, and compares the receipt with the chain. Only the last comparison exposes a wholly forged folder.
+the proofs and the books, and compares the receipt with the chain. Only the chain exposes a wholly forged folder.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.rounds import count_steps_by_lease
+from sentinel_market.protocol.verdict import judge_job
 from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
+from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import (
@@ -19,7 +22,9 @@ from sentinel_market.utils.errors import (
     ChainUnavailableError,
     MalformedError,
 )
-from sentinel_market.verification.ledger import is_convicted
+
+_STATEMENT_VERSION: Final = 30
+"""The first protocol version whose receipts have a `Statement`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,12 +65,14 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     sentences = [
         f"{matches} Nobody signs the tokenizer, the losses or the README.",
         f"The weights are those of record {len(receipt.records)} of job {receipt.job_number}, after {run.steps} steps.",
-        *(tally.describe() for tally in receipt.audits if not tally.overdue),  # The others get a warning.
+        *_describe_statement(receipt),
     ]
+    current = None
     unchecked_reason = "no network can be reached"
     try:
         if chain is not None:
             problems = differences_from_chain(receipt, chain)
+            current = _read_statement(chain, receipt.job_id)
             unchecked_reason = ""
     except ChainMismatchError as error:
         unchecked_reason = str(error)
@@ -76,6 +83,10 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         sentences.append("For a stranger's folder, join its network first.")
     else:
         sentences.append("The chain confirms the job's settings, verifiers, workers and records.")
+    if current and receipt.statement:
+        if not receipt.statement.can_precede(current):
+            problems.append("the job on the chain has other pay")
+        sentences += _compare_statements(receipt.statement, current)
 
     if problems:
         return ResultCheck(problems=tuple(problems))
@@ -93,10 +104,18 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
         for round_ in receipt.rounds():
             if (round_.record.job, round_.record.parent) != (receipt.job_id, round_.plan.parent):
                 differences.append(f"record {round_.number} does not follow the record before it")
-        if receipt.with_proofs(receipt.proofs) != receipt:
+        counted = receipt.with_proofs(receipt.proofs)
+        if counted.proofs != receipt.proofs or (receipt.statement and counted.audits != receipt.audits):
             differences.append(f"{RECEIPT_FILE} states other audits than the proofs of its paid updates show")
     except MalformedError as error:
         differences.append(f"{RECEIPT_FILE} is invalid: {error}")
+    if receipt.statement:
+        contradictions = receipt.statement.find_contradictions(receipt.spec)
+        if receipt.statement.recorded_steps < run.steps:
+            contradictions.append("the pay of fewer steps than the model has")
+        differences += [f"{RECEIPT_FILE} states {contradiction}" for contradiction in contradictions]
+    elif receipt.spec.version >= _STATEMENT_VERSION:
+        differences.append(f"{RECEIPT_FILE} lacks the job's books and verdict")
     if run.has_best:
         recorded = [receipt.spec.checkpoint_after(record.cursors, record.checkpoint) for record in receipt.records]
         if read_record(folder / BEST_FOLDER).end not in recorded:
@@ -119,13 +138,41 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
         differences.append("the job on the chain has other settings")
     if job.terms.verifiers != receipt.verifiers or job.terms.threshold != receipt.threshold:
         differences.append("the job on the chain has other verifiers")
-    on_chain = list(chain.market.iter_record_blocks(job))[::-1]
-    if on_chain[: len(receipt.records)] != list(zip(receipt.records, receipt.block_hashes, strict=True)):
+    if tuple(chain.market.list_records(job)[: len(receipt.records)]) != receipt.records:
         return [*differences, "the job on the chain has other records"]
     leases = [chain.market.get_lease(job.id, worker) for worker in count_steps_by_lease(receipt.records)]
     if list_signers(leases) != receipt.signers:
         differences.append("the job on the chain has other workers")
-    listed_as_convicted = [lease for lease in leases if lease.id in receipt.convicted]
-    if not all(is_convicted(lease, receipt.threshold) for lease in listed_as_convicted):
-        differences.append("the job on the chain has other convicted workers")
     return differences
+
+
+def _read_statement(chain: ChainClient, job_id: str) -> Statement:
+    """Return a job's statement as of now. The chain does not have the votes that can call a job damaged."""
+    job = chain.market.get_job(job_id)
+    samples = chain.market.list_samples(job)
+    verdict = judge_job(job, voted_damaged=False)
+    return Statement.from_job(job, samples, verdict, fee_bps=chain.deployment.coordinator_fee_bps)
+
+
+def _describe_statement(receipt: Receipt) -> list[str]:
+    statement = receipt.statement
+    if statement is None:
+        return ["NOT CHECKED: the pay, and which audits were owed, because an earlier version has written the receipt."]
+    return [
+        f"By its receipt, the job is {statement.verdict.describe()}.",
+        f"Its books balance. The workers' pay: {statement.books}.",
+        *(tally.describe() for tally in receipt.audits if not tally.overdue),  # The others get a warning.
+    ]
+
+
+def _compare_statements(stated: Statement, current: Statement) -> list[str]:
+    """Say how far the chain confirms a receipt's statement, and what has happened since."""
+    if stated.is_as_recent_as(current):
+        sentences = ["It also confirms the pay."]
+    else:
+        sentences = [f"The job has moved on since this result. The workers' pay is now: {current.books}."]
+    if current.verdict.has_failed and current.verdict != stated.verdict:
+        sentences.append(f"By the chain, the job is {current.verdict.describe()}.")
+    elif stated.samples and stated.verdict.state == "success":
+        sentences.append("NOT CHECKED: that no verifier's vote calls the job damaged. `sentinel job show` tells.")
+    return sentences

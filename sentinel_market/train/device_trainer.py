@@ -27,6 +27,7 @@ from sentinel_market.engine.steps.inputs import train_batch, training_config
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import encode_merged
+from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.step import StepCallback, compute_pipeline_updates, join_stage_updates
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
@@ -82,6 +83,7 @@ class TrainerSetup:
         devices: The device of each rank.
         memory: The planned memory of one process.
         replica_steps: The steps of all replicas that are done already. A step of D devices counts D times.
+        start_rows: In a resumed run, the saved `DeviceTrainer.start_rows`.
     """
 
     replica_spec: TrainSpec
@@ -89,6 +91,7 @@ class TrainerSetup:
     memory: MemoryPlan
     is_compiled: bool
     replica_steps: int
+    start_rows: int | None = None
 
 
 class DeviceTrainer:
@@ -96,6 +99,9 @@ class DeviceTrainer:
 
     Args:
         blobs: The checkpoint to start from, with its manifest last. Without any, the weights are initialized.
+
+    Attributes:
+        start_rows: The distinct gradient rows of the run's first weights, or None if it has no loss check.
 
     Raises:
         InsufficientMemoryError: The model does not fit in the free memory.
@@ -123,6 +129,9 @@ class DeviceTrainer:
         self.state = self._read_state(blobs, setup.replica_steps)
         self._optimizer_device = device if memory.device_optimizer else "cpu"
         self.run_with_fallback(self._place_optimizer)
+        self.start_rows = setup.start_rows
+        if self.start_rows is None and spec.is_swarm and self.config.has_local_steps:
+            self.start_rows = self.run_with_fallback(self._measure_gradient_rows)
 
     def read_batches(self) -> list[Batch]:
         """Return the next batch of each replica. The last round may have too few steps left for all replicas."""
@@ -170,7 +179,8 @@ class DeviceTrainer:
         Raises:
             NonFiniteError: Training has diverged.
         """
-        return self.run_with_fallback(partial(self._apply, batches, gradients))
+        with self._layer_runner.run_plainly():
+            return self.run_with_fallback(partial(self._apply, batches, gradients))
 
     def run_with_fallback(self, action: Callable[[], T]) -> T:
         """Call an action in the run's compute class.
@@ -194,6 +204,11 @@ class DeviceTrainer:
         if self.stages:
             self.stages = []
             gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
+
+    def _measure_gradient_rows(self) -> int:
+        weights = [checkpoint.weights for checkpoint in self.state.checkpoints]
+        with self._layer_runner.run_plainly():
+            return measure_gradient_rows(self.stages, weights, self.corpus.train, config=self.config)
 
     def _read_state(self, blobs: Sequence[Blob], steps: int) -> TrainedState:
         if not blobs:
@@ -223,6 +238,7 @@ class DeviceTrainer:
         checkpoints = []
         merged = []
         left_out: Sequence[int] = ()
+        clears_momentum = False
         for model, checkpoint in zip(self.stages, self.state.checkpoints, strict=True):
             updates = [replica[model.stage].to(self._optimizer_device) for replica in gradients]
             if self._spec.num_merges == 0:  # One replica without local steps applies its gradient as it is.
@@ -232,13 +248,23 @@ class DeviceTrainer:
             for batch, update in zip(batches, updates, strict=True):
                 contributions.append(Contribution.for_batch(batch, update, config))
             rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
-            merge = merge_round(model, checkpoint, contributions, config=config, steps=steps, common_rows=rows)
+            merge = merge_round(
+                model,
+                checkpoint,
+                contributions,
+                config=config,
+                steps=steps,
+                common_rows=rows,
+                start_rows=self.start_rows or 0,
+            )
             checkpoints.append(merge.state)
             merged.append(merge.update)
             left_out = merge.left_out  # Only local steps leave updates out, and they have a single stage.
-        self.state = TrainedState(checkpoints, steps.stop, partial(_digest_merged, merged))
+            clears_momentum = merge.clears_momentum
+        digest_merged = partial(_digest_merged, merged, clears_momentum=clears_momentum)
+        self.state = TrainedState(checkpoints, steps.stop, digest_merged)
         return left_out
 
 
-def _digest_merged(merged: StageGradients) -> list[str]:
-    return [digest_blob(encode_merged(update)) for update in merged]
+def _digest_merged(merged: StageGradients, *, clears_momentum: bool) -> list[str]:
+    return [digest_blob(encode_merged(update, clears_momentum=clears_momentum)) for update in merged]

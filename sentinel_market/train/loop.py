@@ -49,6 +49,7 @@ log = logging.getLogger(__name__)
 _SAVE_SECONDS: Final = 60
 _TRAIN_TO_SAVE_RATIO: Final = 50
 """Between two saves, a run trains for `_SAVE_SECONDS`, and at least this many times as long as a save takes."""
+_DAMAGED_ROUNDS: Final = 3
 
 
 class LocalRun:
@@ -72,6 +73,7 @@ class LocalRun:
         self._save_total_limit = plan.request.options.save_total_limit
         self._saved_steps = 0
         self._sampled_step = 0
+        self._start_rows: int | None = None
         self.metrics: dict[int, StepMetrics] = {}
         self.validation: tuple[ValidationPoint, ...] = ()
         with ExitStack() as cleanup:
@@ -91,11 +93,13 @@ class LocalRun:
                 memory=plan.memory._replace(host_bytes=plan.memory.host_bytes // len(plan.devices)),
                 is_compiled=plan.request.options.compile,
                 replica_steps=self._saved_steps * len(plan.devices),
+                start_rows=self._start_rows,
             )
             self._peers = Peers(setup, plan.data, blobs) if len(plan.devices) > 1 else None
             if self._peers:
                 cleanup.callback(self._peers.close)
             self._trainer = DeviceTrainer(setup, plan.read_corpus(), blobs)
+            self._start_rows = self._trainer.start_rows
             if self._peers:
                 self._peers.join()
             # A stopped run's result is still usable, so it stays until the model has loaded.
@@ -131,14 +135,14 @@ class LocalRun:
         """Train the remaining steps, and yield the progress before the first and after each.
 
         Raises:
-            DivergedError: A step gave NaN or Inf. `write_result` still writes the steps before it.
+            DivergedError: A step gave NaN or Inf, or the run is damaged. `write_result` still writes the steps so far.
             RewardError: A reward has failed.
             ProcessFailedError: The process of another device has failed.
         """
         if self._is_evaluation_due():
             self._evaluate(self._trainer.state.to_blobs())
         yield self._read_progress(self.steps, self.metrics)
-        while not self.is_finished:
+        while not (self.is_finished or self._is_damaged()):
             try:
                 self._train_step()
             except NonFiniteError:
@@ -156,7 +160,27 @@ class LocalRun:
                 self._save_or_warn(blobs)
                 del blobs  # They are as large as the optimizer state, so the next step must not hold them.
             yield self._read_progress(self.steps, self.metrics)
+        if self._is_damaged():
+            step = self.spec.start.steps + self.steps
+            reason = f"most updates failed the loss check in {_DAMAGED_ROUNDS} rounds in a row, up to step {step}"
+            self._warnings = (f"The run is damaged: {reason}.",)
+            raise DivergedError(
+                f"the run is damaged: {reason}; start again with a lower --learning-rate, in a new folder"
+            )
         self._stop_training()
+
+    def _is_damaged(self) -> bool:
+        """Return whether most updates were left out in each of the newest rounds, as when verifiers end a swarm."""
+        parallelism = self.spec.parallelism
+        round_starts = range(0, self.steps, self._round_steps)[-_DAMAGED_ROUNDS:]
+        for start in round_starts:
+            stop = min(start + self._round_steps, self.steps)
+            # The last round may have too few steps for all replicas.
+            num_updates = min(parallelism.replicas, stop - start) * parallelism.devices
+            num_left_out = self.metrics.get(stop - 1, {}).get(LEFT_OUT_UPDATES, 0)
+            if 2 * num_left_out <= num_updates:
+                return False
+        return len(round_starts) == _DAMAGED_ROUNDS
 
     def _is_evaluation_due(self) -> bool:
         """Return whether the newest checkpoint is to be evaluated, and has not been yet."""
@@ -248,6 +272,7 @@ class LocalRun:
         self.validation = state.validation
         self._saved_steps = state.steps
         self._sampled_step = state.sampled_step
+        self._start_rows = state.start_rows
         return blobs
 
     def _forget_if_untrained(self) -> None:
@@ -276,7 +301,7 @@ class LocalRun:
         self.metrics[steps - 1] = average_metrics(metrics)
         left_out = trainer.apply(batches, [update.gradients for update in updates])
         if left_out:
-            log.warning("Left out %d of this round's updates, because the loss rose.", len(left_out))
+            log.warning("Left out %d of this round's updates, which failed the loss check.", len(left_out))
             self.metrics[steps - 1] = {**self.metrics[steps - 1], LEFT_OUT_UPDATES: len(left_out)}
         self._update_sample(batches[0].prompts, updates[0].completions)
 
@@ -334,6 +359,7 @@ class LocalRun:
             metrics=self.metrics,
             validation=self.validation,
             sampled_step=self._sampled_step,
+            start_rows=self._start_rows,
             result_names=(),
         )
 

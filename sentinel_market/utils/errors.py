@@ -139,7 +139,7 @@ class FatalError(SentinelError):
 
 
 class DivergedError(FatalError):
-    """Training gave NaN or Inf. With the same settings it would diverge again."""
+    """Training gave NaN or Inf, or keeps failing the loss check. With the same settings it would diverge again."""
 
 
 class ProtocolMismatchError(FatalError):

@@ -29,7 +29,7 @@ def make_proof(verifier: str, update: Signed[UpdateMessage], key: SigningKey | N
 
     Args:
         verifier: The verifier's checksummed account.
-        key: The audit key from the replay, or None if the update has no key or has failed its audit.
+        key: The audit key from the replay, or None if the update has no key.
     """
     signature = None if key is None else key.sign(bytes.fromhex(_digest_proof(verifier, update.digest))).hex()
     return AuditMessage(job=update.message.job, verifier=verifier, update=update.envelope, signature=signature)

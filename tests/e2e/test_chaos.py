@@ -77,9 +77,8 @@ class DisturbedJob:
         options = [*ROUNDS.split(), "--key=submitter", f"--name={name}", "--out", self.result]
         if self.shape.replicas > 1:
             self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
-            options.append("--num-audits=20")  # Half of the updates are drawn.
         else:
-            options += ["--round-steps=4", "--auction-seconds=0"]
+            options.append("--round-steps=4")
         for flag, names in (("--verifier", self.shape.verifiers), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
@@ -146,12 +145,12 @@ class DisturbedJob:
 
             def is_proven() -> bool:
                 history.refresh()
-                duties = history.ledger.list_duties(history.convicted)
+                duties = history.ledger.list_duties(history.samples, history.accounts)
                 return all(duty.proven == duty.owed for duty in duties if (duty.record, duty.verifier) in history.votes)
 
-            wait_for(is_proven, "the proofs of all signed records")  # A swarm's last draws follow its end.
+            wait_for(is_proven, "the proofs of all signed records")  # A swarm's last samples follow its end.
         assert {record for record, _ in history.votes} == {round_.number for round_ in history.rounds}
-        for tally in history.ledger.tally(history.convicted, due_records=len(history.rounds)):
+        for tally in history.ledger.tally(history.samples, history.accounts, due_records=len(history.rounds)):
             note(tally.describe())
             assert tally.proven > 0
             assert tally.overdue == 0

@@ -139,8 +139,7 @@ def test_the_job_has_the_bits_of_honest_training_and_nobody_is_blamed(network: L
     training = {"local_steps": 3, "steps": 176, "batch_size": 4, "microbatch_size": 4, "learning_rate": 1e-3, "bits": 8}
     spec = make_spec(model, rounds=rounds, num_audits=6, replicas=4, **training)
     portable = PortableSection(compute_class=portable_class(), local_steps=2)
-    # The lag leaves spare rounds for the own-rows cosine.
-    spec = replace(spec, portable=portable, verification=replace(spec.verification, lag=3)).checked()
+    spec = replace(spec, portable=portable).checked()
     job_id = post_job(network, spec, standard_library().corpus(SEQ_LEN).to_bytes())
     for name in (VERIFIER, *(f"worker-{slot}" for slot in range(4))):
         start(network, name)

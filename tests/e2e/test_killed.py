@@ -25,6 +25,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from testbed.honest import build_stages
 from testbed.market import make_spec
@@ -103,7 +104,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
             for name in group:
                 network.restart(name)
         cheat = LeaseId(0, 1)
-        wait_until(lambda: market.get_job(job_id).has_ended and market.get_lease(job_id, cheat).slashed)
+        wait_until(lambda: market.get_job(job_id).is_settled and market.get_lease(job_id, cheat).slashed)
 
         job = market.get_job(job_id)
         records = market.list_records(job)
@@ -112,7 +113,9 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         for work in (work for record in records for work in record.work):
             paid[work.slot % stages] += work.steps
         assert set(paid.values()) == {steps}
-        assert job.paid == steps * (stages + 3)
+        returned = market.get_position(job_id, network.identities["cheat"].account).steps.returned
+        assert job.payroll.steps == StepTotals(released=steps * stages - returned, returned=returned)
+        assert job.paid == steps * (stages + 3) - returned
 
         assert {worker for record in records for worker in record.dropped} <= {cheat}
         for name in workers:

@@ -76,7 +76,7 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         submitter, worker, verifier = net.party(), net.party(5 * UNIT), net.party()
         spec = make_spec()
         shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
-        terms = shape | {"storage_fee": UNIT, "stake": 2 * UNIT, "opening_price": 2 * UNIT, "highest_price": 2 * UNIT}
+        terms = shape | {"storage_fee": UNIT, "stake": 2 * UNIT, "price": 2 * UNIT}
         job_id = post_job(net, submitter, [verifier], job_file=digest_blob(spec.to_bytes()), **terms)
         with closing(connect_coordinator(submitter.chain, submitter.cold_key)) as coordinator:
             coordinator.put_job_file(job_id, spec.to_bytes())

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.t
 
 
 def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp_path: Path) -> None:
-    setup = Setup(stages=2, replicas=4, rounds=20, num_audits=12)
+    setup = Setup(stages=2, replicas=4, rounds=20)
     cheats = setup.place_cheats()
     clean = UnverifiedRun(replace(setup, has_cheats=False))
     while not clean.is_done:
@@ -67,7 +67,7 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
             assert not job.has_ended or job.recorded_steps == clean.steps
             records = network.reader.market.list_records(job)
             start_workers(list_replacements(records))
-            if not job.has_ended:
+            if not job.is_settled:
                 continue
             feed.poll()  # The owner may read a job only once it has a report.
             losses = {signed.message.steps: signed.message for signed in feed.messages(ValidationLossMessage)}
@@ -77,6 +77,6 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
                 break
 
     dropped = {worker for record in records for worker in record.dropped}
-    assert dropped == slashed == set(cheats)
+    assert dropped <= slashed == set(cheats)  # A sample that fails after the last record causes no drop.
     assert any(work.lease == 2 for record in records for work in record.work)
     assert losses[clean.steps].to_point().loss < clean.losses[clean.steps] + 0.1

@@ -136,7 +136,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         network.start_verifiers()
         network.start_worker("worker")
         network.wait_until_listed()
-        Path("job.toml").write_text("opening_price = 0.01\nhighest_price = 1\nauction_seconds = 1000000\n")
+        Path("job.toml").write_text("price = 0.01\n")
         flags = ("--config", "job.toml", "--keep-history", "--yes", "--json")
         funds = network.reader.token.balance_of(account)
 
@@ -150,7 +150,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         sentinel("job", "pull", "1", "whole", "--merge")
         sentinel("model", "verify", "whole")
 
-        prices = {"opening_price": 0.01, "budget": 1}
+        prices = {"price": 0.01, "budget": 1}
         result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)
         assert result.record.steps == 2
         assert result.record.provenance["job"] == "2"

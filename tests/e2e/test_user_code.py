@@ -40,7 +40,7 @@ COLUMN_MARKER = "only-in-a-column-93ab"
 PROMPT_MARKER = "A public game"
 TRAINING = {"objective": "grpo", "steps": 3, "batch_size": 8, "group_size": 4, "max_tokens": 40, "bits": 8}
 # With `keep_history`, the coordinator deletes no update before the scan.
-MARKET = {"opening_price": 0.01, "budget": 5, "audit": "all", "keep_history": True}
+MARKET = {"price": 0.01, "budget": 5, "audit": "all", "keep_history": True}
 TUNE = "tune agent rows.jsonl --yes"
 
 
@@ -203,9 +203,7 @@ def test_a_failing_reward_suspends_the_job_and_the_same_command_finishes_it(netw
     assert_has_local_bits("--reward reward.py:f")
     with Client() as client:
         assert not client.job(number).history().burnt_deposits
-    sentinel(
-        *shlex.split(f"job continue {number} --reward reward.py:f --steps 1 --opening-price 0.01 --out more --yes")
-    )
+    sentinel(*shlex.split(f"job continue {number} --reward reward.py:f --steps 1 --price 0.01 --out more --yes"))
     assert read_record(Path("more")).end.steps == 4
 
 

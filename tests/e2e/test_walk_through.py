@@ -28,7 +28,7 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         shared = cleanup.enter_context(run_shared_network(tmp_path))
         tune = ["tune", "tiny", str(DATA), "--offline", "--steps", "20", "--out", "my-model"]
-        tune += ["--network", shared.join_line, "--report-to", "tensorboard", "--auction-seconds", "10"]
+        tune += ["--network", shared.join_line, "--report-to", "tensorboard"]
 
         def start(name: str, arguments: list[str], **options: str) -> BackgroundCommand:
             program = cleanup.enter_context(BackgroundCommand(tmp_path / f"{name}.log", arguments, **options))

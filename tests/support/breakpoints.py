@@ -27,6 +27,7 @@ BREAKPOINTS: Final = {
     "loss check": "sentinel_market.engine.steps.merge.make_loss_check",
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.steps.inbox.store_blob",
+    "replay": "verifier.audits.auditor.find_false_claim",
     "pseudo-gradient": "worker.trainer.StageTrainer.read_weights",
 }
 """The function before which each breakpoint lies."""

@@ -1,7 +1,6 @@
 """Compare the split of a job's cost with the balances that a real local chain has credited.
 
-Nothing is trained: the records are scripted, at odd prices that rise between the claims. As a control, the total is
-also calculated from the terms and the recorded steps alone.
+Nothing is trained: the records are scripted, at odd prices.
 """
 
 from __future__ import annotations
@@ -17,15 +16,13 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId, Work
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.quoting.pricing import total_cost
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import make_acceptance, post_job, send_record
+from testbed.jobs_on_chain import make_acceptance, post_job, send_record, settle_sample
 from testbed.localnet import UNIT, LocalNet
 from testbed.small_job import DIGEST, make_spec
 
 _PRICES: Final = {
-    "opening_price": 1_000_003,
-    "highest_price": 2_000_003,
+    "price": 1_000_003,
     "verifier_price": 300_007,
     "start_fee": 700_001,
     "storage_fee": 50_021,
@@ -69,13 +66,11 @@ class Outcome:
 
     Attributes:
         errors: By party, the split's amount less the change of its balance on the chain.
-        control_error: The same for the submitter, with a total from the terms alone.
-        gas_used: The gas that the records really took.
+        gas_used: The gas that the records and settlements really took.
     """
 
     cost: Cost
     errors: dict[str, int]
-    control_error: int
     gas_used: int
 
 
@@ -88,13 +83,12 @@ class _Job:
         self.verifiers = [net.party() for _ in range(scenario.num_verifiers)]
         self.funds = net.reader.token.balance_of(self.submitter.account)
         self.spec = make_spec(stages=scenario.stages, replicas=scenario.replicas)
-        terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20, "auction_period": 600}
+        terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20}
         self.id = post_job(net, self.submitter, self.verifiers, accept=False, job_file=self.spec.digest(), **terms)
         self.gas_used = 0
         self._url = localnet.url
 
     def claim(self, slot: int) -> LeaseId:
-        self.net.advance_time(30)
         return self.worker.chain.market.claim_slot(self.id, slot, self.worker.account)
 
     def record(
@@ -112,8 +106,17 @@ class _Job:
             last=last,
         )
         send_record(job, record, self.verifiers[:2])
+        self._count_gas()
+
+    def settle(self) -> None:
+        """Release all held pay."""
+        for number in range(1, self.net.reader.market.get_job(self.id).payroll.num_samples + 1):
+            settle_sample(self.id, self.verifiers[:2], number)
+            self._count_gas()
+
+    def _count_gas(self) -> None:
         # The product's client keeps only the fields of a block that it needs.
-        params = [hex(market.get_job(self.id).newest_record_block), False]
+        params = ["latest", False]
         request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": params}
         block = httpx.post(self._url, json=request, trust_env=False, timeout=60).json()["result"]
         self.gas_used += int(block["gasUsed"], 16)
@@ -136,6 +139,7 @@ def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcom
     if scenario.closes:
         submitter.cold_chain.market.close_job(job.id)
     job.record(leases, cursor=4, last=True)
+    job.settle()
     submitter.cold_chain.market.refund_job(job.id)
 
     with (
@@ -152,6 +156,4 @@ def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcom
         "verifiers": cost.verifiers + cost.gas - sum(job.balance(verifier.account) for verifier in job.verifiers),
         "coordinator": cost.fees - job.balance(chain.deployment.coordinator),
     }
-    terms = replace(history.job.terms, steps=history.job.recorded_steps)
-    control = total_cost(terms, terms.opening_price, chain.deployment.coordinator_fee_bps)
-    return Outcome(cost=cost, errors=errors, control_error=control - paid, gas_used=job.gas_used)
+    return Outcome(cost=cost, errors=errors, gas_used=job.gas_used)

@@ -24,7 +24,7 @@ def _list_file(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def serve_hub(folder: Path, on_download: Callable[[int, str, int], None]) -> Iterator[str]:
-    """Serve the folder under every model name, and yield the URL.
+    """Serve the folder under every model name, and yield the URL. Deleting the folder withdraws the files.
 
     Args:
         on_download: It is called before a file is sent, with the client's port, the file's name and the bytes to send.
@@ -40,7 +40,7 @@ def serve_hub(folder: Path, on_download: Callable[[int, str, int], None]) -> Ite
                 content = json.dumps(answer).encode()
                 self._send_headers(HTTPStatus.OK, len(content))
                 self.wfile.write(content)
-            elif name in files:
+            elif name in files and folder.exists():
                 self._send_file(name)
             else:
                 self.send_error(HTTPStatus.NOT_FOUND)

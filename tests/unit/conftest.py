@@ -12,7 +12,7 @@ import torch
 
 from sentinel_market.engine.config.spec import ModelSection
 from testbed.models import load_test_model
-from tests.support.toy_model import ToyModel
+from testbed.toy_model import ToyModel
 
 _build_toy_model = cache(ToyModel)
 

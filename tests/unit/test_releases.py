@@ -18,6 +18,7 @@ from sentinel_market.protocol.messages import Envelope, open_envelope
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.submitter.verify import verify_result
+from sentinel_market.train.evaluation.inference import evaluate_model
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import Settings
@@ -28,6 +29,7 @@ RELEASES = ["0.28.0"]
 PINS = {
     12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
+    14: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
 }
 """The pins of each numerics version. Add an entry, and never edit one."""
 
@@ -58,9 +60,18 @@ def test_a_job_file_keeps_its_digest(files: Path, receipt: Receipt) -> None:
 
 @pytest.mark.slow
 def test_a_result_and_its_receipt_still_verify(files: Path, receipt: Receipt) -> None:
-    assert verify_result(files / "result", None).problems == ()
+    check = verify_result(files / "result", None)
+    assert check.problems == ()
+    assert ("NOT CHECKED: the pay" in " ".join(check.sentences)) == (receipt.statement is None)
     assert sum(receipt.steps_by_account().values()) == receipt.spec.training.steps
     assert receipt.proofs
+
+
+@pytest.mark.slow
+def test_a_result_still_loads_and_evaluates(files: Path) -> None:
+    data = files / "rows.jsonl"
+    data.write_text('{"text": "One and one are two."}\n', encoding="utf-8")
+    assert evaluate_model(str(files / "result"), str(data), {}).loss
 
 
 def test_a_checkpoint_can_be_continued(files: Path, receipt: Receipt) -> None:

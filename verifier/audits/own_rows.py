@@ -1,4 +1,4 @@
-"""Measure the own-rows cosine (`verification.own_rows`) of a record's updates, for `verifier.audits.draws`.
+"""Measure the own-rows cosine (`verification.own_rows`) of a record's updates, for `verifier.audits.flags`.
 
 The metric runs in the replay thread, ahead of the replays that have not begun. It only flags updates for an audit.
 So a round whose metric fails, or has not ended by the next record, merely goes without these flags.
@@ -21,7 +21,7 @@ from sentinel_market.protocol.limits import MIN_COMPARED_UPDATES, PROBING_TIME_S
 from sentinel_market.utils.errors import StoppedError
 from sentinel_market.verification.ema_check import EmaResult
 from sentinel_market.verification.own_rows import find_flags, measure_cosines
-from verifier.checkpoints.manager import CheckpointManager
+from verifier.audits.replays import read_kept_weights
 from verifier.steps.context import JobContext
 from verifier.steps.inbox import StoredStep
 
@@ -33,30 +33,29 @@ _SECRET = random.SystemRandom()
 class OwnRowsCheck:
     """The metric of one verifier in one job. Only the loop's thread may use this object."""
 
-    def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
+    def __init__(self, context: JobContext) -> None:
         self._context = context
-        self._checkpoints = checkpoints
         self._clock = context.session.participant.clock
         self._outcome: Future[dict[str, EmaResult]] | None = None
         self._cancelled = threading.Event()
         self._round_began_at = self._clock.now()
         self._seconds = 0.0  # The duration of the last measurement.
 
-    def start(self, paid: Mapping[str, StoredStep]) -> None:
+    def start(self, steps: Mapping[str, StoredStep]) -> None:
         """Queue the metric for a record's updates, by their digests. Their files must stay until `is_done`."""
         self.cancel()
         allowed_seconds = PROBING_TIME_SHARE * (self._clock.now() - self._round_began_at)
         self._round_began_at = self._clock.now()
         known = self._context.checker.contributions  # It is empty after a restart.
-        digests = [digest for digest in paid if digest in known]
+        digests = [digest for digest in steps if digest in known]
         # A slow verifier measures random rounds, so that it keeps to its share of the time on average.
         if len(digests) < MIN_COMPARED_UPDATES or _SECRET.random() * self._seconds > allowed_seconds:
             return
         _SECRET.shuffle(digests)
         updates = {digest: known[digest] for digest in digests}
-        checkpoint = paid[digests[0]].checkpoint
+        step = steps[digests[0]]
         self._cancelled = threading.Event()
-        self._outcome = self._context.replay_thread.submit(self._measure, updates, checkpoint, self._cancelled)
+        self._outcome = self._context.replay_thread.submit(self._measure, updates, step, self._cancelled)
         self._outcome.add_done_callback(lambda _: self._context.session.wake())
 
     def cancel(self) -> None:
@@ -75,17 +74,17 @@ class OwnRowsCheck:
         """Return the flagged updates by their digests, once the metric is done. A failure is only logged."""
         try:
             return self._outcome.result() if self._outcome else {}
-        except Exception as error:  # noqa: BLE001 (no error of the metric may cost a draw or end the job)
+        except Exception as error:  # noqa: BLE001 (no error of the metric may cost an audit or end the job)
             log.warning("Job %d: the own-rows cosine has failed: %r.", self._context.session.snapshot.job.number, error)
             return {}
 
     def _measure(
-        self, updates: Mapping[str, Contribution], checkpoint: str | None, cancelled: threading.Event
+        self, updates: Mapping[str, Contribution], step: StoredStep, cancelled: threading.Event
     ) -> dict[str, EmaResult]:
         """Compute the flags. This runs in the replay thread."""
         began_at = self._clock.now()
         [model] = self._context.stages  # A job with local steps has one stage.
-        [weights] = self._checkpoints.read_weights(checkpoint)
+        [weights] = read_kept_weights(self._context, step)
         config = training_config(self._context.session.spec)
         layer = _SECRET.randrange(model.section.num_layers)
 

@@ -5,7 +5,7 @@ therefore publishes an *all-clear* when its audits of a round are over, and wait
 voting. A *finding* accuses a step, which this verifier then audits too. If the step is true, the finding's sender is
 *refuted*: that peer's findings are ignored, and its all-clears are no longer awaited.
 
-A swarm's draws come after the record, and need no all-clears. `verifier.audits.draws` replays findings from such draws.
+A swarm's samples are replayed after the record. `verifier.audits.settlements` awaits the peers for those.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import AllClearMessage, FindingMessage
+from sentinel_market.protocol.messages import AllClearMessage, FindingMessage, SettlementMessage
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, max_peer_wait_seconds, number_step
 from sentinel_market.protocol.waits import verifier_statuses
 from sentinel_market.utils.text import short_address
@@ -26,7 +26,7 @@ from verifier.steps.tracker import ReplicaTracker
 
 log = logging.getLogger(__name__)
 
-M = TypeVar("M", AllClearMessage, FindingMessage)
+M = TypeVar("M", AllClearMessage, FindingMessage, SettlementMessage)
 
 
 class Peers:
@@ -55,7 +55,7 @@ class Peers:
             return set()
         plan = tracker.replica_plan
         findings = []
-        for account, finding in self._read(FindingMessage, snapshot):
+        for account, finding in self.read(FindingMessage, snapshot):
             if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor:
                 findings.append((account, (finding.accused, finding.cursor)))
         for account, (worker, cursor) in findings:
@@ -64,15 +64,6 @@ class Peers:
                 number = number_step(self._session.spec, plan.replica, cursor)
                 self.refute(account, f"has refused step {number}, which passes its audit here")
         return {step for account, step in findings if account not in self.refuted}
-
-    def list_paid_findings(self, snapshot: JobSnapshot) -> Iterator[tuple[str, FindingMessage]]:
-        """Yield the findings about paid updates whose workers a record can still drop, with each sender's account."""
-        if not self._session.spec.round_kind.draws_after_record or snapshot.job.has_ended:
-            return
-        for account, finding in self._read(FindingMessage, snapshot):
-            lease = snapshot.leases.get(finding.accused)
-            if finding.paid and lease and not lease.dropped:
-                yield account, finding
 
     def refute(self, account: str, fault: str) -> None:
         """Ignore a verifier's findings and all-clears from now on. `fault` tells the log what the verifier has done."""
@@ -102,7 +93,7 @@ class Peers:
             return
 
         all_clears = [
-            (account, sent) for account, sent in self._read(AllClearMessage, snapshot) if sent.parent == own.parent
+            (account, sent) for account, sent in self.read(AllClearMessage, snapshot) if sent.parent == own.parent
         ]
         cleared = {account for account, other in all_clears if _covers(other, own)}
         done = cleared | self._written_off | {session.participant.account}
@@ -125,7 +116,7 @@ class Peers:
     def is_ahead(self, snapshot: JobSnapshot) -> bool:
         """Return whether a peer's all-clear covers steps that this verifier has not cleared."""
         all_clears = [
-            other for _, other in self._read(AllClearMessage, snapshot) if other.parent == snapshot.plan.parent
+            other for _, other in self.read(AllClearMessage, snapshot) if other.parent == snapshot.plan.parent
         ]
         return any(self._own is None or not _covers(self._own, other) for other in all_clears)
 
@@ -141,7 +132,7 @@ class Peers:
         # paid only in the first half of the slashable period.
         return min((job.closes_at + job.ends_at) // 2, min(ends) + slashable_period // 4)
 
-    def _read(self, kind: type[M], snapshot: JobSnapshot) -> Iterator[tuple[str, M]]:
+    def read(self, kind: type[M], snapshot: JobSnapshot) -> Iterator[tuple[str, M]]:
         """Yield the messages of the job's verifiers, with each account for which the signing key acts."""
         for signed in self._session.feed.messages(kind):
             for account, keys in zip(snapshot.job.terms.verifiers, snapshot.verifier_keys, strict=True):

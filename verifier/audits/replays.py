@@ -1,4 +1,4 @@
-"""Replay a swarm's update after its round is over, for `verifier.audits.draws`.
+"""Replay a swarm's update after its round is over, for `verifier.audits.auditor`.
 
 The verifier's loop reads the claims, from its disk or from a peer's evidence. `find_false_claim` then runs in another
 thread, so that downloads, checks and votes go on meanwhile.
@@ -8,15 +8,24 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import cast
 
+from torch import Tensor
+
 from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.values.tensors import list_file_parts, load_tensors
+from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.costs.storage import evidence_bytes
-from sentinel_market.protocol.market import Lease
+from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import StepEvidence, TensorMessage, UpdateMessage, open_envelope
+from sentinel_market.protocol.rounds import make_run_id
+from sentinel_market.protocol.settlement import Sample
 from sentinel_market.utils.errors import MalformedError, StoppedError
-from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.mapped import Blob, read_mapped
 from sentinel_market.verification.evidence import decode_evidence
 from sentinel_market.verification.rules import require_signed_claim
 from verifier.checkpoints.manager import CheckpointManager
@@ -30,17 +39,51 @@ from verifier.steps.collector import (
     StepSource,
 )
 from verifier.steps.context import JobContext
-from verifier.steps.inbox import StoredStep, fetch_spooled
+from verifier.steps.inbox import StoredStep, find_spool, find_stored_step, sync_stored_step
 
 
-def read_stored_step(context: JobContext, step: StoredStep, checkpoints: CheckpointManager) -> SignedStep:
-    """Build the claims of a step from the disk.
+class MissingEvidenceError(MalformedError):
+    """The coordinator lacks the tensors that a finding names."""
+
+
+def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager) -> None:
+    """Make the inputs of the update with this digest outlast its round and a power cut, if they are on the disk."""
+    step = find_stored_step(session, update)
+    if step is not None:
+        keep_weights(session, step, checkpoints)
+        sync_stored_step(session, update, step)
+
+
+def keep_weights(session: JobSession, step: StoredStep, checkpoints: CheckpointManager) -> None:
+    """Copy a step's weights into the spool, so that its checkpoint can go. That also holds the optimizer's state."""
+    path = find_spool(session) / step.weights_file
+    if not path.exists():
+        with suppress(MalformedError):  # The checkpoint is lost, which `read_kept_weights` reports.
+            stages = checkpoints.read_weights(step.checkpoint)
+            write_atomically(path, *list_file_parts({str(stage): weights for stage, weights in enumerate(stages)}))
+
+
+def read_kept_weights(context: JobContext, step: StoredStep) -> list[Tensor]:
+    """Return each stage's weights from `keep_weights`. Raises MalformedError if they are lost."""
+    try:
+        blob = read_mapped(find_spool(context.session) / step.weights_file)
+    except FileNotFoundError:
+        raise MalformedError("its weights are gone") from None
+    tensors = load_tensors(blob, max_tensors=len(context.stages), max_payload_bytes=len(blob))
+    return [tensors[str(model.stage)] for model in context.stages]
+
+
+def read_stored_step(context: JobContext, update: str) -> SignedStep:
+    """Build the claims of the whole step that has the update with this digest, from the disk alone.
 
     Raises:
-        MalformedError, ShardError: A part of the step is gone.
-        CoordinatorUnavailableError: The coordinator does not answer.
+        MalformedError: A part of the step is gone or damaged.
     """
-    session, plan = context.session, step.plan
+    session = context.session
+    step = find_stored_step(session, update)
+    if step is None or any(read_blob(find_spool(session), digest) is None for digest in step.blobs):
+        raise MalformedError("this verifier has lost the update or its rows")
+    plan = step.plan
     source = _StoredSource(session, step)
     # The update was accepted, so it states the class that its lease had in that round.
     spec = session.spec.in_class(source.find(ExpectedMessage(0, "update")).message.claim.compute_class)
@@ -50,7 +93,7 @@ def read_stored_step(context: JobContext, step: StoredStep, checkpoints: Checkpo
         source,
         spec=spec,
         batch=train_batch(spec, context.corpus, plan.replica, plan.cursor, position=plan.position),
-        weights=checkpoints.read_weights(step.checkpoint),
+        weights=read_kept_weights(context, step),
         previous=plan.previous,
     )
     collector.collect()
@@ -77,26 +120,59 @@ def read_evidence(context: JobContext, evidence: StepEvidence, accused: Lease) -
     model = context.stages[accused.id.slot % len(context.stages)]
     config = training_config(spec)
     tensors = session.fetch_blob(evidence.tensors, max_bytes=evidence_bytes(spec))
-    claim = decode_evidence(tensors or b"", model, config)
+    if tensors is None:
+        raise MissingEvidenceError("the coordinator lacks the evidence")
+    claim = decode_evidence(tensors, model, config)
     require_signed_claim(model, claim, message.claim, config=config, class_id=spec.compute_class.id)
     return SignedStepClaim(model.stage, claim, cast("SignedPart", signed))
 
 
+def require_same_pipeline(
+    session: JobSession, job: Job, sample: Sample, *, claim: SignedStepClaim, round_number: int
+) -> None:
+    """Check that another account's claim is part of a step that a sample stands for.
+
+    Otherwise one verifier and one worker could burn anybody's pay.
+
+    Raises:
+        MalformedError: The sample's account did not share a pipeline with the claim's worker in that record.
+        RecoverableError: The chain does not answer.
+    """
+    market = session.participant.chain.market
+    message = claim.signed.message
+    if sample.covers(sample.worker, round_number):
+        record = next(islice(market.iter_records(job), job.rounds - round_number, None))
+        for start in range(0, len(record.work), job.terms.stages):
+            members = [work.worker for work in record.work[start : start + job.terms.stages]]
+            if message.worker not in members or message.run != make_run_id(job.id, record.parent, members):
+                continue
+            if any(market.get_lease(job.id, member).worker == sample.worker for member in members):
+                return
+    raise MalformedError("the evidence is not about a step of the sample")
+
+
 def find_false_claim(
-    context: JobContext, drawn: SignedStepClaim, tensors: Sequence[SignedStepClaim], *, cancelled: threading.Event
+    context: JobContext,
+    claims: Sequence[SignedStepClaim],
+    tensors: Sequence[SignedStepClaim],
+    *,
+    worker: LeaseId | None,
+    cancelled: threading.Event,
 ) -> FailedAudit | None:
-    """Replay a claim. Return None for a true claim, and otherwise the first false claim of the step.
+    """Replay claims of one step. Return None if all are true, and otherwise the first false claim of the step.
 
     Args:
+        claims: Usually the updates of all stages, because one stage's zeros would make its neighbours' true work free.
         tensors: The claims about the tensors between the stages, in causal order. The first false claim had true
             inputs, so a stage cannot get its neighbour slashed.
+        worker: The worker whose pay is at stake. Another worker's wrong audit key does not spoil a true step.
 
     Raises:
         StoppedError: `cancelled` is set, or the verifier is stopping.
         ProcessFailedError, JobUnavailableError: See `JobProcess.call`.
     """
     checker = context.checker
-    model = context.process.stages_by_class[drawn.class_id][0]
+    model = context.process.stages_by_class[claims[0].class_id][0]
 
     def offer_device(_loss: float) -> None:
         if cancelled.is_set():
@@ -110,14 +186,17 @@ def find_false_claim(
         audit = checker.replay(claim, after_local_step=offer_device)
         return None if audit.passed else FailedAudit(claim, audit.result, audit.reason)
 
-    failed = replay(drawn)
-    if failed is None:
-        return None
-    for claim in tensors:
-        earlier = replay(claim)
-        if earlier is not None:
-            return earlier
-    return failed
+    wrong_key = None
+    for claim in claims:
+        failed = replay(claim)
+        if failed is None:
+            continue
+        if failed.result is not None:
+            false_tensors = filter(None, map(replay, tensors))
+            return next(false_tensors, failed)
+        if claim.signed.message.worker == worker:
+            wrong_key = failed
+    return wrong_key
 
 
 class _StoredSource(StepSource):
@@ -130,5 +209,5 @@ class _StoredSource(StepSource):
     def find(self, expected: ExpectedMessage) -> SignedPart:
         return cast("SignedPart", open_envelope(self._envelopes[expected]))
 
-    def fetch(self, digest: str, max_bytes: int) -> Blob | None:
-        return fetch_spooled(self._session, digest, max_bytes=max_bytes)
+    def fetch(self, digest: str, max_bytes: int) -> Blob | None:  # noqa: ARG002 (the size was checked in its round)
+        return read_blob(find_spool(self._session), digest)

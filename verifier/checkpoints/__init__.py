@@ -3,6 +3,7 @@
 | module | what it does |
 |---|---|
 | `manager` | saves, rebuilds and uploads checkpoints |
+| `weights` | tests whether a swarm's weights are damaged |
 | `evaluation` | measures the validation loss or reward of a checkpoint |
 | `rewards` | plays GRPO's validation episodes, and pauses while the submitter answers |
 """

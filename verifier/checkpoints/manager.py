@@ -140,6 +140,13 @@ class CheckpointManager:
             weights.append(Checkpoint.from_bytes(blob, size=model.size).extract_weights())
         return weights
 
+    def read_start_weights(self) -> list[Tensor]:
+        """Return each stage's weights before the job's first step. Any thread may call it. It raises like `load`."""
+        spec = self._session.spec
+        if not spec.start.checkpoint:
+            return [model.initial_weights(spec.seed) for model in self._stages]
+        return [self._source.rebuild(model, records=()).extract_weights() for model in self._stages]
+
     def read_updates(self, manifest: bytes) -> Iterator[Blob]:
         """Yield the merged updates that a manifest names. Updates that are not on the disk are skipped."""
         return self._read(CheckpointManifest.from_bytes(manifest).updates)

@@ -3,7 +3,7 @@
 `Judge.run` is a thread of every admitted verifier, and reads the cases in the feeds of reported jobs. Verifiers take
 turns, so normally only as many verifiers replay a step as the court needs. Each reporter gets one replay at a time, so
 one reporter's slow or bogus cases hold up no other reporter. The next replay starts without waiting for a poll of the
-chain, because a swarm can have dozens of cases at once, and each case expires with the slashable period.
+chain, because a swarm can have dozens of cases at once, and each case expires at `Lease.slashable_until`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from sentinel_market.node.snapshot import read_signing_keys
 from sentinel_market.protocol.costs.storage import judge_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
-from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     ReportMessage,
@@ -63,6 +63,8 @@ TURN_PERIODS: Final = 3
 _MAX_TURN_SHARE: Final = 1 / 40  # A turn lasts at most this share of the slashable period.
 _WAKE_SECONDS: Final = 0.5
 """Between two polls, the judge looks for a finished replay this often."""
+_RECHECK_SECONDS: Final = 60
+"""An accused lease is read this often, because a settlement or its account's slash can end the case early."""
 _MAX_DOUBLINGS: Final = 8
 """The pause before a failed replay is retried doubles at most this often."""
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
@@ -98,7 +100,8 @@ class _Progress:
     """This verifier's progress in one case.
 
     Attributes:
-        expires_at: The chain's time at which the accused can no longer be slashed.
+        account: The account of the accused lease.
+        recheck_at: The chain's time at which to read again whether that account can be slashed.
         replay: The running `_replay`, which gives up when `stopping` is set. `stopping` is set at `deadline`.
         ruling: The result of the replay. The ruling is posted again until the feed has it.
         send_at: The start of this verifier's turn to send the slash.
@@ -106,7 +109,8 @@ class _Progress:
 
     reporter: str
     seen_at: float
-    expires_at: int = 0
+    account: str = ""
+    recheck_at: int = 0
     replay: Future[Ruling] | None = None
     stopping: threading.Event = field(default_factory=threading.Event)
     deadline: float = 0.0
@@ -185,7 +189,8 @@ class Judge:
 
     def _advance_jobs(self) -> list[_DueReplay]:
         """Advance the cases of all reported jobs, and return the due replays. An error holds up only one job."""
-        job_ids = self._participant.coordinator.get_reported_jobs()
+        # The list begins with the newest report, and a judge that has just started must see the oldest first.
+        job_ids = reversed(self._participant.coordinator.get_reported_jobs())
         self._dockets = {job_id: self._dockets.get(job_id) or _Docket() for job_id in job_ids}
         due = []
         for job_id, docket in self._dockets.items():
@@ -246,8 +251,8 @@ class Judge:
             _MAX_TURN_SHARE * self._deployment.slashable_period,
         )
         due = []
-        # One slash ends all cases against a lease, so a lease's later cases wait one more turn.
-        accused: set[LeaseId] = set()
+        # One slash ends all cases against an account in a job, so its later cases wait one more turn.
+        accused: set[str] = set()
         for case in cases:
             progress = docket.cases[case.id]
             turns = count_turns(
@@ -263,13 +268,13 @@ class Judge:
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
             else:
-                if case.report.accused in accused:
+                if progress.account in accused:
                     turns += 1
                 start_at = progress.seen_at + turns * turn_seconds
                 if progress.replay is None and self._clock.now() >= max(start_at, progress.retry_at):
                     due.append(_DueReplay(case, job, spec, progress))
             if case.outcome == "open":
-                accused.add(case.report.accused)
+                accused.add(progress.account)
         # A case stays open until its slash, because a signer can revoke its signature by changing its hot key.
         docket.is_settled = not cases
         return due
@@ -280,24 +285,25 @@ class Judge:
         if case.slash is not None or case.id in docket.closed or not job.has_lease(report.accused):
             return False
         progress = docket.cases.setdefault(case.id, _Progress(reporter=report.reporter, seen_at=self._clock.now()))
-        if job.time >= progress.expires_at:
+        if job.time >= progress.recheck_at:
             lease = self._participant.chain.market.get_lease(job.id, report.accused, block=job.block)
-            progress.expires_at = lease.ends_at + self._deployment.slashable_period
-            if lease.key != report.key or lease.slashed or job.time >= progress.expires_at:
+            progress.account = lease.worker
+            progress.recheck_at = min(lease.slashable_until, job.time + _RECHECK_SECONDS)
+            if lease.key != report.key or job.time >= lease.slashable_until:
                 docket.closed.add(case.id)
         return case.id not in docket.closed
 
     def _start_replays(self, threads: Executor) -> None:
         """Start replays, for the reporters that have waited longest.
 
-        A reporter's largest stake goes first, so a large case does not queue behind cheap decoys. Among equal stakes,
-        a case whose replay has failed goes last. A running replay is never preempted.
+        A reporter's case with the fewest attempts goes first, and then its oldest. So decoys that can never be judged
+        delay a case by one attempt each, whatever their stake. A running replay is never preempted.
         """
         self._due.sort(
             key=lambda item: (
                 self._served_at.get(item.progress.reporter, 0.0),
-                -item.job.terms.stake,
                 item.progress.attempts,
+                item.progress.seen_at,
             )
         )
         for item in list(self._due):
@@ -394,7 +400,7 @@ class Judge:
                 participant.chain.court.slash(case.report, bytes.fromhex(case.signature), countersignatures)
                 log.info("Case %s: slashed the worker in %s.", case.id[:8], case.report.accused)
             except TransactionRejectedError as error:
-                progress.expires_at = 0  # Read the lease again, because another slash may have come first.
+                progress.recheck_at = 0  # Read the lease again, because another slash may have come first.
                 if error.name != "AlreadySlashed":
                     self._warnings.warn(error)
 

@@ -1,8 +1,8 @@
 """Publish a worker's fault, and report a violation.
 
-A round calls `Reporter.publish` for each refused step, and `verifier.audits.draws` for each paid update that fails its
-replay. The reporter posts a finding, which makes all verifiers audit the step. If the step is a violation, the evidence
-and a signed report follow, for `verifier.court.judging`.
+A round calls `Reporter.publish` for each refused step, and `verifier.audits.auditor` for each recorded update that
+fails its replay. The reporter posts a finding, which makes all verifiers audit the step. If the step is a violation,
+the evidence and a signed report follow, for `verifier.court.judging`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from sentinel_market.protocol.market import Lease, LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
     FindingMessage,
-    PaidStep,
+    RecordedStep,
     ReportMessage,
     StepMessage,
     to_printable,
@@ -33,6 +33,11 @@ log = logging.getLogger(__name__)
 FINDINGS_LABEL = "findings"
 
 
+def sample_label(sample: int) -> str:
+    """Return the outbox's label for the findings and verdicts about a sample, which are kept until it is settled."""
+    return f"sample {sample}"
+
+
 class Reporter:
     """The findings of one verifier in one job. Each worker is reported at most once.
 
@@ -46,7 +51,7 @@ class Reporter:
         self._session = session
         self._qualifying_steps = qualifying_steps
         self.reported: set[LeaseId] = set()
-        self._published: set[tuple[LeaseId, ReplicaPlan | StepMessage]] = set()
+        self._published: set[tuple[LeaseId, ReplicaPlan | StepMessage, int]] = set()
 
     @property
     def is_uploading(self) -> bool:
@@ -54,7 +59,13 @@ class Reporter:
         return bool(self.reported) and not self._session.outbox.is_empty(self._session.feed.id)
 
     def publish(
-        self, lease: Lease, replica: ReplicaPlan | StepMessage, fault: StageFault, *, paid_round: int | None = None
+        self,
+        lease: Lease,
+        replica: ReplicaPlan | StepMessage,
+        fault: StageFault,
+        *,
+        round_number: int = 0,
+        sample: int = 0,
     ) -> None:
         """Publish a finding about a refused step.
 
@@ -62,13 +73,14 @@ class Reporter:
 
         Args:
             replica: The replica's plan, or a message of the step. Both name the run and the replica.
-            paid_round: The number of the record that has paid the step, if any. The finding then carries the step.
+            round_number, sample: If a record has the step, the fields of `RecordedStep`. The finding then carries
+                the step, and each sample gets a finding of its own.
         """
         session, worker = self._session, lease.id
         blobs = [] if worker in self.reported else self._pack_violation(worker, fault.audit)
-        if not blobs and (worker, replica) in self._published:
+        if not blobs and (worker, replica, sample) in self._published:
             return
-        self._published.add((worker, replica))
+        self._published.add((worker, replica, sample))
         self.accused.add(worker)
         details = to_printable(fault.details)
         reason = to_printable(fault.reason)
@@ -79,11 +91,12 @@ class Reporter:
         evidence = digest_blob(blobs[-1]) if blobs else None
         # The other verifiers delay their votes only for a limited time. So before the record, a finding uploads just
         # the small index of the evidence, and the tensors follow with the report.
-        finding_blobs, paid = blobs[-1:], None
-        if paid_round is not None and fault.audit is not None:
+        finding_blobs = blobs[-1:]
+        recorded = None
+        if round_number and fault.audit is not None:
             step, tensors = pack_step(fault.audit.claim)
             finding_blobs.append(tensors)
-            paid = PaidStep(message=step.message, tensors=step.tensors, round=paid_round)
+            recorded = RecordedStep(message=step.message, tensors=step.tensors, round=round_number, sample=sample)
         finding = FindingMessage(
             job=session.job_id,
             accused=worker,
@@ -95,9 +108,9 @@ class Reporter:
             reason=reason,
             evidence=evidence,
             ema=fault.ema,
-            paid=paid,
+            recorded=recorded,
         )
-        session.publish(finding, label=FINDINGS_LABEL, blobs=finding_blobs)
+        session.publish(finding, label=sample_label(sample) if sample else FINDINGS_LABEL, blobs=finding_blobs)
         if blobs and fault.audit is not None:
             self._report(lease, fault.audit, blobs)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.engine.compute.device import Devices
@@ -15,22 +16,23 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.conformance.self_test import require_implementation
 from sentinel_market.engine.models.architecture import require_valid_architecture
 from sentinel_market.engine.models.base_model import missing_disk_bytes
-from sentinel_market.engine.models.store import usable_disk_bytes
+from sentinel_market.engine.models.store import pin_model, usable_disk_bytes
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.steps.inputs import read_corpus, require_valid_reference
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.estimates.memory import PROGRAM_BYTES, choose_memory_plan
 from sentinel_market.node import rank
-from sentinel_market.node.estimates.deterrence import CourtState, relies_on_slash, require_deterrence
+from sentinel_market.node.estimates.judges import CourtState, require_judges
 from sentinel_market.node.estimates.machines import (
     find_verifier_delay,
     verifier_seconds,
     verifier_start_seconds,
     workload_on,
 )
-from sentinel_market.node.job_process import choose_rank_devices
+from sentinel_market.node.job_process import JobProcess, choose_rank_devices
 from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
 from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.review import pool_needs_judges
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
@@ -96,8 +98,11 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     """
     for compute_class in spec.classes:
         policy.require_class(compute_class)
-    policy.require_model_access(spec.model, job.submitter)
-    policy.require_named_workers(spec.model, job.terms.allowed_workers)
+    is_approved = _find_model_marker(participant, job).exists()
+    if not is_approved:
+        policy.require_model_access(spec.model, job.submitter)
+        policy.require_named_workers(spec.model, job.terms.allowed_workers)
+    model_policy = replace(policy.for_models(job.submitter), is_approved=is_approved)
     data = None if job.is_accepted else _download_inputs(participant.coordinator, job, spec)
     devices = participant.devices
     stopping = participant.stopping
@@ -108,15 +113,47 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
                 implementation = replace(require_implementation(devices.name, stopping), compiled=False)
             entry = (spec.classes, devices.name, implementation)
             call_all([child], rank.enter_classes, *entry, timeout=START_SECONDS, stopping=stopping)
-        arguments = (spec, data, devices, policy.machine, policy.for_models(job.submitter))
+        arguments = (spec, data, devices, policy.machine, model_policy)
         try:
             [inspection] = call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)
-            if not job.is_accepted and policy.machine is not None and relies_on_slash(spec):
-                case = (spec, _read_court(participant, job, spec), job.terms)
-                call_all([child], require_deterrence, *case, timeout=INSPECTION_SECONDS, stopping=stopping)
+            if not job.is_accepted and policy.machine is not None and _needs_judges(participant, job, spec):
+                case = (spec, _read_court(participant, job, spec), job.terms.verifiers)
+                call_all([child], require_judges, *case, timeout=INSPECTION_SECONDS, stopping=stopping)
         except ProcessFailedError as error:
             raise ConfigError(f"its model or its data cannot be checked: {error}") from None
     return inspection
+
+
+def start_job_process(participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy) -> JobProcess:
+    """Load all stages of a job that has passed `inspect_job`. It raises the errors of `JobProcess`.
+
+    Held pay waits for replays, and a submitter can withdraw its model from the Hub at any time. So a swarm's base model
+    stays approved and in the store for as long as this verifier keeps the job's folder, also across restarts.
+    """
+    holds_pay = spec.round_kind.holds_pay
+    process = JobProcess(
+        spec,
+        range(spec.parallelism.stages),
+        participant.devices,
+        policy=replace(policy.for_models(job.submitter), is_approved=holds_pay),
+        stopping=participant.stopping,
+    )
+    if holds_pay and spec.model.is_on_hub:
+        try:
+            pin_model(spec.model.digest, _find_model_marker(participant, job))
+        except OSError:
+            process.close()
+            raise
+    return process
+
+
+def _find_model_marker(participant: Participant, job: Job) -> Path:
+    # It needs a subfolder, because the outbox owns all plain files in the job's folder.
+    return participant.directory / job.id / "base_model" / "pin"
+
+
+def _needs_judges(participant: Participant, job: Job, spec: JobSpec) -> bool:
+    return pool_needs_judges(spec) and participant.chain.pools.find_pool(job) is not None
 
 
 def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState:
@@ -161,7 +198,7 @@ def _inspect(
     if machine is not None and machine.classes:  # Otherwise `enter_classes` has set the limit that the device allows.
         limit_memory()
     require_valid_architecture(spec.model)
-    if policy.public_only:
+    if policy.public_only and not policy.is_approved:
         require_public_model(spec.model)
     for in_class in spec.by_class:
         require_trainable_spec(in_class)

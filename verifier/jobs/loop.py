@@ -1,7 +1,7 @@
 """The verifier's loop for one job. `verifier.jobs.table` calls `JobVerifier.run`.
 
 The loop begins a round after each record on the chain, and lets `verifier.rounds.solo` or `verifier.rounds.swarm` check
-the steps and vote. It sends a record that has enough votes, starts the replays of a swarm's draws, evaluates
+the steps and vote. It sends a record that has enough votes, lets the auditor settle a swarm's pay, evaluates
 checkpoints in its spare time, and recovers from errors.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Final
 
@@ -28,7 +28,6 @@ from sentinel_market.utils.errors import (
     StoppedError,
     TransactionRejectedError,
 )
-from verifier.audits.draws import MACHINE_ERRORS
 from verifier.jobs.capacity import has_threshold, is_staffed
 from verifier.rounds.answers import can_resume
 from verifier.rounds.solo import SoloRound
@@ -36,7 +35,7 @@ from verifier.rounds.state import VerifierState
 from verifier.rounds.swarm import SwarmRound
 from verifier.rounds.votes import RecordSender
 from verifier.steps.context import JobContext
-from verifier.steps.inbox import clear_spool
+from verifier.steps.inbox import clear_spool, find_stored_step
 
 log = logging.getLogger(__name__)
 
@@ -67,8 +66,6 @@ class JobVerifier:
         self._busy_at = self._clock.now()
         # The error that kept the job's process from restarting in the last iteration.
         self._obstacle: str | None = None
-        self._failure: Exception | None = None  # The error with which the loop ends, once the open draws are finished.
-        self._failed_at = 0.0
 
     def make_resume_check(self) -> Callable[[Job], bool] | None:
         """For a job that waits for its submitter, return a function that tells whether the wait is over.
@@ -101,9 +98,8 @@ class JobVerifier:
             ProcessFailedError, RecoverableError: The first round cannot begin.
             DiskError, OSError: The disk is full or broken. A new loop goes on from the job's files.
             DeviceError: The device no longer works.
-            Exception: An unexpected error. A swarm's open draws are finished first.
         """
-        with closing(self._state.checkpoints), closing(self._state.draws), closing(self._state.evaluator):
+        with closing(self._state.checkpoints), closing(self._state.auditor), closing(self._state.evaluator):
             is_active = True
             while is_active and not self._session.participant.stopping.is_set():
                 is_active = self.advance()
@@ -112,41 +108,13 @@ class JobVerifier:
 
     def advance(self) -> bool:
         """Run one iteration of the loop, and return whether the job needs another. Raises the errors of `run`."""
-        if self._failure is not None:
-            self._finish_draws(self._failure)
-            return True
-        try:
-            return self._advance_or_recover()
-        except MACHINE_ERRORS:
-            raise
-        except Exception as error:
-            if self._state.draws.is_idle:
-                raise
-            self._failure, self._failed_at = error, self._clock.now()
-            self._presence.set("queued", "it finishes its open audits after an error, and then refuses the job")
-            return True
-
-    def _finish_draws(self, failure: Exception) -> None:
-        """Advance only the open draws, and raise `failure` at their end.
-
-        Otherwise a cheat could escape its audit by sending a message that crashes the loop.
-        """
-        draws, session = self._state.draws, self._session
-        draws.advance(session.snapshot, reads_feed=False)
-        is_too_late = self._clock.now() - self._failed_at > session.participant.chain.deployment.slashable_period
-        if is_too_late or (draws.is_idle and not self._has_last_uploads()):
-            raise failure
-        with suppress(Exception):  # If the failure has ended a thread of the session, each wait raises it again.
-            session.wait()
-
-    def _advance_or_recover(self) -> bool:
         session = self._session
         snapshot = self._state.snapshot = session.snapshot
         try:
             return self._advance(snapshot)
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             # After a failed write, the job starts again from its files, so that no finding stays half published.
-            if self._round is None or isinstance(error, DiskError):
+            if isinstance(error, DiskError) or (self._round is None and not self._owes_audits):
                 raise
             if snapshot.job.has_ended and not self._state.reporter.is_uploading and not self._owes_audits:
                 return False
@@ -167,10 +135,12 @@ class JobVerifier:
 
     def _advance(self, snapshot: JobSnapshot) -> bool:
         evaluator = self._state.evaluator
+        # The samples come first, because they need nothing that a submitter can delete.
+        self._state.auditor.follow(snapshot)
+        if self._can_compute:
+            self._state.auditor.advance(snapshot)
         current = self._sync_round(snapshot)
         self._proofs.send_backlog()
-        if current.can_compute:
-            self._state.draws.advance(snapshot)
         current.read_shards()
         current.read_answers()
         self._state.clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
@@ -187,18 +157,17 @@ class JobVerifier:
         if current.advance():
             return True
 
-        # Send a record that has enough votes. The contract pays its steps, and applies its drops.
+        # Send a record that has enough votes. The contract pays its steps or holds their pay, and applies its drops.
         if not snapshot.job.has_ended:
             self._sender.send_if_due(snapshot)
 
         evaluator.evaluate_part(snapshot)
         if snapshot.job.has_ended and evaluator.is_idle and not self._owes_audits and not self._has_last_uploads():
-            self._state.draws.release()
+            self._state.auditor.release(snapshot)
             return False
         self._wait_for_change(current, snapshot)
         is_idle = not current.due and self._is_idle(current, snapshot)
         if is_idle and self._state.checkpoints.hand_over(snapshot, evaluator.best):
-            self._state.draws.release()
             self._idle_record = snapshot.plan.parent
         return self._idle_record is None
 
@@ -222,20 +191,23 @@ class JobVerifier:
         if is_new_feed:
             self._proofs.fill_backlog()
 
-        # Delete what only earlier rounds needed, except for the inputs of the open draws.
-        state.draws.open_new(snapshot)
-        drawn = state.draws.list_stored_steps()
+        # Delete what only earlier rounds needed, except for the inputs of later replays.
+        kept_steps = {}
+        for update in state.auditor.list_kept_updates():
+            step = find_stored_step(session, update)
+            if step is not None:
+                kept_steps[update] = step
         obsolete_labels = []
         if previous is not None and previous.start.plan.parent != plan.parent:
             obsolete_labels.append(previous.start.plan.parent)
-            kept = state.evaluator.list_candidates() + [step.checkpoint for step in drawn]
+            kept = state.evaluator.list_candidates()
             state.checkpoints.keep_only([digest_blob(state.checkpoints.newest), *kept])
-            clear_spool(session, drawn)
+            clear_spool(session, kept_steps)
             # A job that winds down is suspended after one record, because each record costs the verifiers gas.
             state.answers.is_suspended = state.answers.is_winding_down
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
-        drawn_workers = [worker for step in drawn for worker in step.plan.members]
-        state.context.qualifying_steps.keep_only([*snapshot.leases, *drawn_workers], state.newcomers.evidence)
+        kept_workers = [worker for step in kept_steps.values() for worker in step.plan.members]
+        state.context.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
         state.context.checker.begin_round(len(plan.replicas))
         state.shards.begin_round()
         state.answers.begin_round()
@@ -263,10 +235,14 @@ class JobVerifier:
 
     @property
     def _owes_audits(self) -> bool:
-        """Whether proofs wait to be sent again, or a swarm has open draws and the job's process can still run."""
+        """Whether proofs wait to be sent again, or a swarm has samples to settle and its process can still run."""
         if self._proofs.backlog and not self._refusal:
             return True
-        return self._round is not None and self._round.can_compute and not self._state.draws.is_idle
+        return self._can_compute and not self._state.auditor.is_idle
+
+    @property
+    def _can_compute(self) -> bool:
+        return self._round is None or self._round.can_compute
 
     def _has_last_uploads(self) -> bool:
         """Return whether evidence, or the best checkpoint with the last loss, is still on its way."""
@@ -281,7 +257,7 @@ class JobVerifier:
             raise error
         require_working_devices(self._session.participant.devices)
         self._round.process_failures.append(error)
-        self._state.draws.close()  # A paused replay has lost its state, which must not count as a second failure.
+        self._state.auditor.close()  # A paused replay has lost its state, which must not count as a second failure.
         consequence = "It is started again" if self._round.can_compute else "This verifier votes to end the job"
         log.warning("Job %d: %s. %s.", snapshot.job.number, error, consequence)
 

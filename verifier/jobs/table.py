@@ -1,4 +1,4 @@
-"""The jobs that name a verifier, from their posting to their end.
+"""The jobs that name a verifier, from their posting to their last settlement.
 
 | status | activity | cost |
 |---|---|---|
@@ -25,11 +25,11 @@ from typing import Final, Literal
 from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.node.availability import Availability
-from sentinel_market.node.job_process import JobProcess, require_working_devices
+from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
-from sentinel_market.node.session import JobSession, find_draws_file, require_job_file
+from sentinel_market.node.session import JobSession, find_samples_file, require_job_file
 from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
@@ -47,7 +47,14 @@ from sentinel_market.utils.errors import (
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.text import escape_controls
-from verifier.jobs.acceptance import Inspection, inspect_job, measure_capacity, require_fair_terms, require_room
+from verifier.jobs.acceptance import (
+    Inspection,
+    inspect_job,
+    measure_capacity,
+    require_fair_terms,
+    require_room,
+    start_job_process,
+)
 from verifier.jobs.capacity import Candidate, choose_jobs, has_threshold, is_staffed, queue_position
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.votes import IdleJobVoter
@@ -65,6 +72,7 @@ _MAX_VOTES: Final = 4
 """The most `IdleJobVoter` tasks that run at a time."""
 _MAX_DOUBLINGS: Final = 6
 """The pause before a failed task is retried doubles at most this often."""
+_MIN_SETTLING_PAUSE_SECONDS: Final = 600
 _TICK_SECONDS: Final = 0.1
 _Task = Literal["inspect", "vote", "verify"]
 
@@ -78,7 +86,7 @@ class _Entry:
         statuses: The other participants' statuses. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
         can_resume: If the job is suspended, this tells whether its wait for the submitter is over.
-        task_record: The job's newest record when the last task started.
+        settle_at: The block time before which the job is not loaded again just for its samples.
         stopping: Ends the task.
         retry_at: No task starts before this time.
     """
@@ -91,7 +99,7 @@ class _Entry:
     idle_record: str | None = None
     can_resume: Callable[[Job], bool] | None = None
     task: _Task | None = None
-    task_record: str = ""
+    settle_at: int = 0
     outcome: Future[None] | None = None
     stopping: threading.Event = field(default_factory=threading.Event)
     failures: int = 0
@@ -101,10 +109,21 @@ class _Entry:
         """Return whether a task may start."""
         return self.task is None and self.status[0] != "refused" and now >= self.retry_at
 
+    def postpone_samples(self) -> None:
+        """Pause after an attempt to settle. The pause doubles after the job's end, as some pay may stay held."""
+        self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
+
+    @property
+    def needs_settling(self) -> bool:
+        """Whether it is time to load the job for its held pay, even without any worker."""
+        return _has_due_samples(self.job) and self.job.time >= self.settle_at
+
     @property
     def needs_model(self) -> bool:
-        """Whether the job can train now, or may have steps that no record has paid yet."""
-        if self.can_resume:
+        """Whether the job can train now, has samples to settle, or may have steps that are in no record yet."""
+        if self.needs_settling:
+            return True
+        if self.can_resume or self.job.has_ended:
             return False
         job = self.job
         min_replicas = self.inspection.spec.min_replicas if self.inspection else 1
@@ -141,7 +160,11 @@ class JobTable:
     @property
     def is_idle(self) -> bool:
         """Whether no job counts on this verifier."""
-        return all(entry.status[0] == "refused" for entry in self._entries.values())
+        for entry in self._entries.values():
+            is_finished = entry.job.has_ended and entry.task is None and not entry.needs_settling
+            if entry.status[0] != "refused" and not is_finished:
+                return False
+        return True
 
     def close(self) -> None:
         """Stop all tasks, and wait for them."""
@@ -154,8 +177,6 @@ class JobTable:
         """Read the jobs at a confirmed block. Raises RecoverableError."""
         chain = self._participant.chain
         job_ids = set(chain.market.list_jobs(block=block))
-        # The chain no longer lists a refunded job, but its last draws may still be open.
-        job_ids.update(folder.name for folder in self._participant.directory.glob("*/") if self._has_draws(folder.name))
         self._ignored &= job_ids
         for job_id in (job_ids - self._ignored) | self._entries.keys():
             entry = self._entries.get(job_id)
@@ -179,26 +200,23 @@ class JobTable:
             for entry in self._entries.values():
                 entry.statuses = ()
 
-        for job_id, entry in self._entries.items():
-            # Anybody can send a record that this verifier has signed before its error. That record needs its draws too.
-            if (
-                entry.status[0] == "refused"
-                and entry.job.newest_record != entry.task_record
-                and self._has_draws(job_id)
-            ):
+        for entry in self._entries.values():
+            # An error in a round must not cost the workers the pay of the earlier rounds.
+            if entry.status[0] == "refused" and entry.needs_settling and self._keeps_samples(entry.job):
                 self._set_status(entry, "accepted")
+            if entry.job.has_ended:
+                entry.can_resume = None
             if entry.can_resume and entry.can_resume(entry.job):
                 entry.can_resume = entry.idle_record = None
                 # A worker that has not seen the new status yet may still leave, and must not be blamed for that.
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
-    def _has_draws(self, job_id: str) -> bool:
-        return find_draws_file(self._participant, job_id).exists()
+    def _keeps_samples(self, job: Job) -> bool:
+        return job.payroll.steps.held > 0 and find_samples_file(self._participant, job.id).exists()
 
     def _needs_verifier(self, job: Job) -> bool:
-        """Return whether a job takes records, or has open draws that can still lead to a slash."""
-        is_slashable = job.time < job.ends_at + self._participant.chain.deployment.slashable_period
-        return not job.has_ended or (is_slashable and self._has_draws(job.id))
+        """Return whether a job takes records, or has held pay that this verifier may be able to settle."""
+        return not job.has_ended or self._keeps_samples(job)
 
     def advance_for(self, seconds: float, stopping: threading.Event) -> None:
         """Start and end tasks for this long.
@@ -264,6 +282,8 @@ class JobTable:
         room = _MAX_VOTES - sum(entry.task == "vote" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
             is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
+            if entry.job.has_ended:
+                continue
             if room > 0 and is_due and entry.is_ready(now) and entry.voter is not None:
                 room -= 1
                 self._start_task(entry, "vote", partial(_vote, entry.voter))
@@ -317,18 +337,13 @@ class JobTable:
         """Load a job's model and data, and verify it until it ends or is idle."""
         job, spec = entry.job, inspection.spec
         snapshot = poll_job(participant.chain, job.id, spec, previous=None)
-        if not (snapshot.plan.replicas or is_staffed(snapshot.job, spec.min_replicas) or self._has_draws(job.id)):
+        has_workers = snapshot.plan.replicas or is_staffed(snapshot.job, spec.min_replicas)
+        if not has_workers and not snapshot.job.payroll.steps.held:
             entry.idle_record = snapshot.plan.parent
             return
         with Presence(participant, job.id, "verifier") as presence:
             presence.set("preparing")
-            process = JobProcess(
-                spec,
-                range(spec.parallelism.stages),
-                participant.devices,
-                policy=self._policy.for_models(job.submitter),
-                stopping=participant.stopping,
-            )
+            process = start_job_process(participant, job, spec, self._policy)
             with process, JobSession(participant, job.id, spec) as session, ThreadPoolExecutor(1, "replay") as thread:
                 data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
                 fetch_shard = partial(fetch_spooled, session, max_bytes=shard_bytes(spec.model.seq_len))
@@ -358,6 +373,8 @@ class JobTable:
                 )
                 loop = JobVerifier(context)
                 entry.idle_record = loop.run()
+        if _has_due_samples(snapshot.job) and not participant.stopping.is_set():
+            entry.postpone_samples()
         if entry.idle_record is not None:
             entry.can_resume = loop.make_resume_check()
             log.info("Job %d: waiting for %s.", job.number, "the submitter" if entry.can_resume else "workers")
@@ -367,7 +384,6 @@ class JobTable:
         entry.task = task
         entry.outcome = outcome
         entry.stopping = threading.Event()
-        entry.task_record = entry.job.newest_record
         participant = replace(self._participant, stopping=entry.stopping)
 
         def run() -> None:
@@ -409,6 +425,7 @@ class JobTable:
                 log.exception("Job %d: unexpected error.", entry.job.number)
             if self._availability.reason is None:  # A pause is not the fault of the submitter.
                 self._refusals[entry.job.submitter] += 1
+            entry.postpone_samples()
             self._set_status(entry, "refused", str(error))
         finally:
             entry.task, entry.outcome = None, None
@@ -437,6 +454,11 @@ class JobTable:
                 was_sent = send_status(self._participant, job_id, "verifier", *status)
                 is_final = was_sent and status[0] == "refused"
                 sent[job_id] = status, float("inf") if is_final else self._clock.now() + interval
+
+
+def _has_due_samples(job: Job) -> bool:
+    """Return whether the job's end has closed samples with held pay, or a record is due to close one."""
+    return job.payroll.steps.held > 0 and (job.has_ended or job.time >= job.payroll.next_closing_at)
 
 
 def _vote(voter: IdleJobVoter, _: Participant) -> None:

@@ -26,6 +26,9 @@ from sentinel_market.protocol.rounds import (
 _FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.FALSE_QUESTION)
 _REFUSALS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.LAGGARD)
 """The causes on which all honest verifiers agree. The others count as timeouts, as they depend on a clock."""
+# The gas of a transaction, and of a drop with a margin, in units of the gas for one slot's work.
+_SLOTS_PER_TRANSACTION: Final = 280
+_SLOTS_PER_DROP: Final = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +93,7 @@ class Outlook:
         num_intact: The replicas from which steps can still come.
         num_staffed: The replicas that would work in the next round.
         starts_training: Whether the record would name the job's first roster.
+        closes_samples: Whether the record would close a sample of a swarm's held pay.
     """
 
     steps: int
@@ -98,6 +102,7 @@ class Outlook:
     num_intact: int
     num_staffed: int
     starts_training: bool
+    closes_samples: bool
 
 
 DueRule = Callable[[JobSpec, RoundSummary, Outlook], bool]
@@ -116,6 +121,16 @@ def decide_round_ends(
     return [end for end in ends if end is not None]
 
 
+def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseId, Reason]:
+    """Return the drops that fit one transaction beside work for all slots, with the faulty workers first.
+
+    Up to 93 slots, all drops fit, and with 256 slots, 12 do. See `GasOfTheWidestJobTest` in contracts/test/Gas.t.sol.
+    """
+    max_drops = max(1, (_SLOTS_PER_TRANSACTION - num_slots) // _SLOTS_PER_DROP)
+    ordered = sorted(drops, key=lambda worker: (drops[worker].cause not in _FAULTS, worker))
+    return {worker: drops[worker] for worker in ordered[:max_drops]}
+
+
 def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule) -> RoundEnd | None:
     """Return the end of the round, or None if the round should continue."""
     # A record can drop one lease per slot. The descending order lets the oldest lease overwrite the others.
@@ -123,6 +138,7 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
     dropped = {worker: summary.drops[worker] for worker in oldest.values()}
 
     expected = set(summary.expected) - dropped.keys()
+    dropped = _limit_drops(dropped, spec.num_slots)
     intact = [result for result in summary.results if expected.issuperset(result.plan.members)]
     all_finished = all(result.steps == result.plan.steps for result in intact)
     steps = sum(result.steps for result in summary.results)
@@ -156,6 +172,7 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
         num_intact=len(intact),
         num_staffed=0 if job.is_closed else len(list_staffed_replicas(spec, roster)),
         starts_training=plan.checkpoint is None,
+        closes_samples=job.time >= job.payroll.next_closing_at,
     )
     if not last and not is_due(spec, summary, outlook):
         return None

@@ -76,7 +76,7 @@ class DropCheck:
 
         for worker in self._state.newcomers.list_refused(snapshot):
             drops[worker] = Reason(cause=Cause.QUALIFYING_STEP)
-        return drops | self._state.draws.find_drops(snapshot)  # A false update that an earlier record has paid.
+        return drops | self._state.auditor.find_drops(snapshot)  # A false update in an earlier record.
 
     def find_wait(self, tracker: ReplicaTracker) -> Wait | None:
         """Return the wait for the worker that holds up a replica, or None if the replica owes nothing more."""

@@ -213,7 +213,7 @@ class Round(ABC, Generic[TrackerT]):
     def _summarize(self, *, pays: bool = True) -> RoundSummary:
         """Return what the decision needs to know about the round. With `pays=False`, no step counts."""
         snapshot = self._state.snapshot
-        caught = self._state.draws.find_drops(snapshot).keys()  # The workers whose earlier update was false.
+        caught = self._state.auditor.find_drops(snapshot).keys()  # The workers whose earlier update was false.
         results = []
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)  # The workers from which steps can still come.

@@ -14,11 +14,13 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, MissingShardError, ShardError
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Reason
 from verifier.steps.context import JobContext
+from verifier.steps.inbox import fetch_spooled
 
 SHARD_WAIT_SECONDS: Final = 600
 """A job keeps its workers for this long while a shard is missing."""
@@ -109,5 +111,11 @@ class ShardCheck:
             raise MissingShardError(digest)
         assert self._context.corpus.read_shard is not None
         self._context.corpus.read_shard(digest)
+        session = self._context.session
+        if session.spec.round_kind.holds_pay:
+            # The corpus may have had the shard in memory, but a sample needs it on the disk.
+            spooled = fetch_spooled(session, digest, max_bytes=shard_bytes(session.spec.model.seq_len))
+            if spooled is None:
+                raise MissingShardError(digest)
         self._checked.add(digest)
         self._lost.discard(digest)

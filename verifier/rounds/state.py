@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from verifier.audits.draws import OpenDraws
+from verifier.audits.auditor import Auditor
 from verifier.audits.peers import Peers
 from verifier.checkpoints.evaluation import ValidationEvaluator
 from verifier.checkpoints.manager import CheckpointManager
+from verifier.checkpoints.weights import WeightsCheck
 from verifier.court.reporter import Reporter
 from verifier.rounds.answers import AnswerCheck
 from verifier.rounds.obstacles import StorageCheck
@@ -29,6 +30,7 @@ class VerifierState:
         self.context = context
         self.snapshot = session.snapshot
         self.checkpoints = CheckpointManager(session, context.stages)
+        self.weights_check = WeightsCheck(context, self.checkpoints)
         self.evaluator = ValidationEvaluator(context, self.checkpoints)
         self.storage = StorageCheck(context, self.checkpoints)
         self.shards = ShardCheck(context)
@@ -38,7 +40,9 @@ class VerifierState:
         self.newcomers = Newcomers(
             session, context.process, context.corpus, context.qualifying_steps, device=context.checker.device
         )
-        self.draws = OpenDraws(context, self.checkpoints, peers=self.peers, reporter=self.reporter)
+        self.auditor = Auditor(
+            context, self.checkpoints, peers=self.peers, reporter=self.reporter, weights_check=self.weights_check
+        )
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant

@@ -2,7 +2,7 @@
 
 Each replica delivers one update for each stage, all from the same weights, and then waits. The verifiers merge the
 updates that precede the cut (see `verifier.steps.cuts`), and their record names the merged update for everybody to
-apply. The audits run behind the record, in `verifier.audits.draws`.
+apply. The record only holds the pay, and the audits that release it run in `verifier.audits.auditor`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache, partial
+from typing import Final
 
 from torch import Tensor
 
@@ -23,7 +24,6 @@ from sentinel_market.engine.steps.step import compute_pipeline_updates
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.costs.fees import runs_at_loss
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
@@ -39,6 +39,9 @@ from verifier.steps.context import JobContext
 from verifier.steps.cuts import find_cut, is_cut_due, make_cut
 from verifier.steps.inbox import Inbox
 from verifier.steps.tracker import ReplicaTracker, StepStatus
+
+_OPENING_RECORDS: Final = 2
+"""The acceptance and the first roster have no work, and the start fee pays for them."""
 
 
 class SwarmRound(Round["SwarmTracker"]):
@@ -69,13 +72,15 @@ class SwarmRound(Round["SwarmTracker"]):
             if self._check_steps():
                 return True
 
-        # 4. Wait for the other verifiers' audits of this round, if any, and for the draws that have reached the lag.
+        # 4. Wait for the other verifiers' audits of this round, if any, and for the samples that are overdue.
         if not self._session.spec.audits_only_after_records and not self._exchange_all_clears(ends):
             return False
-        if self._waits_for_draws():
+        if self._waits_for_samples():
             return False
 
         for end in ends:
+            if self._is_too_soon(end):
+                continue
             # 5. Merge the paid updates, and take the optimizer step.
             paid = self._list_paid(end)
             if paid and end.results not in self._manifests:
@@ -101,7 +106,7 @@ class SwarmRound(Round["SwarmTracker"]):
         # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
         if not outlook.all_finished:
             return False
-        if outlook.steps > 0 or outlook.has_drops:
+        if outlook.steps > 0 or outlook.has_drops or outlook.closes_samples:
             return True
         # Synchronous steps start with all replicas, or when the missing ones have had time to join.
         awaits_all = outlook.starts_training and spec.round_kind.starts_with_all_replicas
@@ -144,7 +149,7 @@ class SwarmRound(Round["SwarmTracker"]):
                 finally:
                     tracker.free_tensors()  # Only one replica's tensors are in memory at a time.
                 if has_changed:  # Checking all replicas can take minutes, in which the device should not idle.
-                    self._state.draws.advance(self._state.snapshot)
+                    self._state.auditor.advance(self._state.snapshot)
                     has_progressed = True
         finally:
             downloader.shutdown(cancel_futures=True)
@@ -181,14 +186,23 @@ class SwarmRound(Round["SwarmTracker"]):
         """Return a reason to end the job early that only a swarm can have, or None."""
         if self._has_diverged:
             return Reason(cause=Cause.DIVERGED)
-        if runs_at_loss(self._session.spec, self.start.job, self._session.participant.chain.network.gas_price):
-            return Reason.from_error("its records cost the verifiers more than it pays them; use fewer --replicas")
-        return None
+        return self._state.auditor.find_damage(self._state.snapshot)
 
-    def _waits_for_draws(self) -> bool:
-        """Return whether an open draw holds up the vote. A closed job's last record cannot wait, or nobody is paid."""
+    def _is_too_soon(self, end: RoundEnd) -> bool:
+        """Return whether a record without work would follow another one within a round's time.
+
+        Nobody pays for the gas of such records, and any stranger can cause them with false qualifying steps.
+        """
+        if end.last or self._list_paid(end) or self.start.plan.parent_steps:
+            return False
+        if self.start.job.rounds <= _OPENING_RECORDS:
+            return False
+        return self._clock.now() - self._began_at < self._session.spec.rounds.seconds
+
+    def _waits_for_samples(self) -> bool:
+        """Return whether a replay holds up the vote. A closed job's last record cannot wait, or nobody is paid."""
         snapshot = self._state.snapshot
-        return self.can_compute and not snapshot.job.is_closed and self._state.draws.is_behind(snapshot)
+        return self.can_compute and not snapshot.job.is_closed and self._state.auditor.is_behind(snapshot)
 
     def _check_nan_reports(self) -> bool:
         """If no replica delivers, compute the local steps of the first that reports NaN or Inf.
@@ -262,6 +276,8 @@ class SwarmRound(Round["SwarmTracker"]):
         config = training_config(self._session.spec)
         position = snapshot.plan.recorded_steps
         steps = range(position, position + sum(tracker.steps for tracker in paid))
+        # A synchronous swarm needs this count only for its samples, but by then the first weights may be deleted.
+        start_rows = self._state.weights_check.count_start_rows() if self.can_compute else 0
         # Only the loss check of local steps needs the device, for which a running replay is set aside.
         device = self._context.checker.device if config.has_local_steps else nullcontext()
         state_digests = []
@@ -277,11 +293,13 @@ class SwarmRound(Round["SwarmTracker"]):
                     steps=steps,
                     # Without a process, the loss is not checked. The record then ends the job, and must still pay.
                     common_rows=self._context.corpus.train if self.can_compute else None,
+                    start_rows=start_rows,
                 )
             state_digests.append(checkpoints.write_blob(*merge.state.to_parts()))
-            update_digests.append(checkpoints.write_blob(encode_merged(merge.update)))
+            blob = encode_merged(merge.update, clears_momentum=merge.clears_momentum)
+            update_digests.append(checkpoints.write_blob(blob))
             left_out += [paid[index].replica for index in merge.left_out]
-            del merge  # Only one stage is in memory at a time.
+            del merge, blob  # Only one stage is in memory at a time.
         manifest = checkpoints.write_manifest(state_digests, update_digests)
         # No worker trains from the final weights, so only a trial step can show divergence before the job completes.
         if steps.stop == self._session.spec.training.steps and self.can_compute:

@@ -1,7 +1,7 @@
 """Run the EMA check on each step, audit the step if there is a trigger, and find the faulty stage.
 
 A replica's tracker calls `StepChecker.check_step` for each complete step. Before a vote, `audit_step` audits one more
-random step of a single replica. A swarm's draws come after the record, in `verifier.audits.draws`.
+random step of a single replica. A swarm's samples are replayed after the record, in `verifier.audits.auditor`.
 """
 
 from __future__ import annotations
@@ -237,7 +237,7 @@ class StepChecker:
     def replay(self, claim: SignedStepClaim, *, after_local_step: StepCallback = lambda _: None) -> AuditResult:
         """Audit a claim and the address of its audit key. A failed audit is repeated once. Any thread may call this.
 
-        An update gets a proof. The proof has no signature if the update fails or has no audit key.
+        An update that passes gets a proof. The proof has no signature if the update has no audit key.
 
         Raises:
             ProcessFailedError: The step is not deterministic here, so no worker could have matched the replay.
@@ -252,7 +252,7 @@ class StepChecker:
                 raise ProcessFailedError("two replays of the same step differ")
         if result.has_diverged:
             self.suspects_divergence = True
-        if isinstance(claim.signed.message, UpdateMessage):
+        if result.passed and isinstance(claim.signed.message, UpdateMessage):
             self.proofs.publish(claim.signed, result.key)
         return result
 
@@ -279,7 +279,7 @@ class StepChecker:
 
     def is_drawn(self, message: StepMessage) -> bool:
         """Return whether the secret draw selects a worker's step. A swarm's sample is drawn after the record."""
-        if self._spec.round_kind.draws_after_record:
+        if self._spec.round_kind.holds_pay:
             return self._spec.audits_every_step
         return is_drawn(
             self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=audit_rate(self._spec)

@@ -20,7 +20,7 @@ class JobContext:
 
     Attributes:
         audit_seconds: The estimated time of an audit on this machine, or 0 if the machine is not measured.
-        replay_thread: The one thread that replays a swarm's draws.
+        replay_thread: The one thread that replays a swarm's samples and flags.
     """
 
     session: JobSession

@@ -1,4 +1,4 @@
-"""The lock by which a verifier's loop and the replay of a draw take turns on the job's device."""
+"""The lock by which a verifier's loop and the replay of a sample take turns on the job's device."""
 
 from __future__ import annotations
 

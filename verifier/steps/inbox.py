@@ -6,7 +6,8 @@ grow with the number of replicas.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+from collections.abc import Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from itertools import takewhile
@@ -23,6 +24,7 @@ from sentinel_market.protocol.messages import DivergedMessage, Envelope, Message
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.files import sync_directory
 from sentinel_market.utils.mapped import Blob
 from verifier.steps.collector import ExpectedMessage, SignedPart, SignedStep, StepSource, list_messages
 from verifier.steps.context import JobContext
@@ -33,7 +35,7 @@ _DOWNLOADS: Final = 4
 
 
 class StoredStep(JsonModel):
-    """An accepted step, kept for an audit after the record. The feed's cache forgets paid steps.
+    """An accepted step, kept for an audit after the record. The feed's cache forgets recorded steps.
 
     Attributes:
         checkpoint: The digest of the checkpoint from which the step began.
@@ -45,25 +47,41 @@ class StoredStep(JsonModel):
     messages: list[tuple[ExpectedMessage, Envelope]]
     blobs: list[str]
 
+    @property
+    def weights_file(self) -> str:
+        """The name of the file in the spool with the step's weights. All steps of a round share it."""
+        return f"{self.checkpoint}.weights"
+
 
 def find_stored_step(session: JobSession, update: str) -> StoredStep | None:
     """Return the step that `Inbox.store` has kept for the update with this digest, or None if the spool lacks it."""
     with suppress(FileNotFoundError, MalformedError):
-        return StoredStep.from_bytes((_find_spool(session) / f"{update}.json").read_bytes())
+        return StoredStep.from_bytes((find_spool(session) / f"{update}.json").read_bytes())
     return None
 
 
-def clear_spool(session: JobSession, kept: Iterable[StoredStep]) -> None:
-    """Empty the *spool*, the folder that holds the blobs downloaded in a round, except for the blobs of these steps."""
-    needed = {digest for step in kept for digest in step.blobs}
-    for path in _find_spool(session).glob("*"):
+def sync_stored_step(session: JobSession, update: str, step: StoredStep) -> None:
+    """Flush a stored step to the disk. Most steps are deleted after their round, so `Inbox.store` does not."""
+    spool = find_spool(session)
+    for name in (f"{update}.json", *step.blobs):
+        with suppress(FileNotFoundError), (spool / name).open("rb") as file:
+            os.fsync(file.fileno())
+    sync_directory(spool)
+
+
+def clear_spool(session: JobSession, kept: Mapping[str, StoredStep]) -> None:
+    """Empty the spool, except for the files of these steps. Each key is the digest of an update."""
+    needed: set[str] = set()
+    for update, step in kept.items():
+        needed.update((f"{update}.json", step.weights_file, *step.blobs))
+    for path in find_spool(session).glob("*"):
         if path.name not in needed:
             path.unlink()
 
 
 def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> Blob | None:
     """Like `JobSession.fetch_blob`, but keep the blob on the disk for the rest of the round."""
-    spool = _find_spool(session)
+    spool = find_spool(session)
     blob = read_blob(spool, digest)
     if blob is not None:
         return blob
@@ -74,7 +92,8 @@ def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> Blob |
     return blob
 
 
-def _find_spool(session: JobSession) -> Path:
+def find_spool(session: JobSession) -> Path:
+    """Return the *spool*, the folder with the blobs of the current round, and with the inputs of later replays."""
     return session.participant.directory / session.job_id / "updates"
 
 
@@ -141,7 +160,7 @@ class Inbox(StepSource):
         return decode_gradient(blob, model, self._config)
 
     def store(self, step: SignedStep, shards: list[str]) -> None:
-        """Write the accepted step's messages into the spool, so that a draw can replay the step after a restart."""
+        """Write the accepted step's messages into the spool, so that an audit can replay the step after a restart."""
         stored = StoredStep(
             plan=self.plan,
             checkpoint=self._snapshot.plan.checkpoint,
@@ -149,7 +168,7 @@ class Inbox(StepSource):
             blobs=[signed.message.blob for signed in self._arrived.values()] + shards,
         )
         for update in step.updates:
-            (_find_spool(self._session) / f"{update.signed.digest}.json").write_bytes(stored.to_bytes())
+            (find_spool(self._session) / f"{update.signed.digest}.json").write_bytes(stored.to_bytes())
 
     def _take(self, expected: ExpectedMessage, signed: SignedPart) -> None:
         max_bytes = max_update_bytes if expected.kind == "update" else max_output_bytes

@@ -20,9 +20,8 @@ JOB_OPTIONS: Final = {
     "eval-sequences": 4,
     "local-steps": 12,
     "round-seconds": 10,
-    "num-audits": 10,
     # The quote would choose these from measured speeds, but the volunteers' machines are slower than they measure.
-    "highest-price": "0.001",
+    "price": "0.001",
     "timeout-seconds": 600,
 }
 
@@ -35,7 +34,7 @@ class Volunteer:
         step_seconds: The least time of a step. Without that limit, all would be as fast as this machine.
         is_portable: Whether it lacks the job's native class, like a kind of card that no verifier has.
         is_early: Whether it is there from the start. The others join once the job trains.
-        fate: What it does after its first pay.
+        fate: What it does after its first recorded update.
     """
 
     name: str

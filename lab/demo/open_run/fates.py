@@ -1,4 +1,4 @@
-"""What happens to a volunteer after its first pay. Each event follows from the chain, and not from a clock."""
+"""What happens to a volunteer after its first recorded update. Events follow from the chain, not from a clock."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def play_fate(volunteer: Volunteer, people: People, history: JobHistory) -> Gene
         people.send_signal(name, signal.SIGUSR1)
         yield f"{name} starts to send false updates. The verifier is not told."
         yield from _until(lambda: any(lease.slashed for lease in list_leases()))
-        yield f"{name} has failed an audit, and is slashed and banned."
+        yield f"{name} has failed an audit, and is slashed and banned. Its held pay returns to the pool."
 
     if volunteer.fate in ("sleeps", "slows down"):
         yield from _until(list_paid_held)
-        yield f"{name} is back by itself, and is paid again."
+        yield f"{name} is back by itself, and trains again."
 
 
 def _until(condition: Callable[[], object]) -> Iterator[None]:

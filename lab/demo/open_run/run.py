@@ -140,21 +140,29 @@ def _train(people: People, history: JobHistory, tell: Tell) -> None:
     while not is_over():
         follow_until(history.job.recorded_steps + _STEPS_BETWEEN_LINES)
         loss = history.metrics[max(history.metrics)]["loss"]
-        tell(f"Step {history.job.recorded_steps:,} of {history.job.terms.steps:,}, loss {loss:.2f}.")
+        job = history.job
+        tell(f"Step {job.recorded_steps:,} of {job.terms.steps:,}, loss {loss:.2f}. {_describe_pay(job)}")
+
+
+def _describe_pay(job: Job) -> str:
+    held = show_amount(job.payroll.steps.held * job.terms.price)
+    released = show_amount(job.payroll.steps.released * job.terms.price)
+    return f"Pay: {held} held, {released} released."
 
 
 def _close_job(people: People, history: JobHistory, tell: Tell) -> None:
     """End the job early, because a swarm that trains all its steps at its one price leaves nothing to refund."""
 
-    def has_ended() -> bool:
+    def is_settled() -> bool:
         history.refresh()
-        return history.job.has_ended
+        return history.job.is_settled
 
     people.start(ORGANIZER, "job", "close", history.job.number)
     people.finish(ORGANIZER)
     shutil.rmtree(people.get_home(ORGANIZER))
     tell("The organizer returns to close the job early. Then its machine is wiped.")
-    people.wait_for(has_ended, "the last record")
+    people.wait_for(is_settled, "the last settlement")
+    tell(f"The verifier has replayed the last samples. {_describe_pay(history.job)}")
 
 
 def _pull_model(people: People, job: Job, tell: Tell) -> Path:

@@ -10,6 +10,7 @@ from lab.demo.open_run.cast import BACKERS, SLOTS, STAKE, VOLUNTEERS, Volunteer
 from lab.demo.open_run.people import People
 from lab.demo.summary import Amount
 from sentinel_market.cli.output import format_table
+from sentinel_market.network.pay import read_pay
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import currency_symbol, exact_amount, parse_amount, show_amount
 
@@ -22,6 +23,7 @@ class WorkerSummary(BaseModel):
         paid_leases: How many of its leases were paid. It has come back if there are several.
         best_update: The most steps that one record has paid it.
         stays_to_end: Whether the job's end has ended its last lease.
+        released, held, returned: Its pay at the end. `held` includes frozen pay.
         lost_stake: Its slash and its burnt deposits.
     """
 
@@ -32,7 +34,9 @@ class WorkerSummary(BaseModel):
     steps: int
     best_update: int
     stays_to_end: bool
-    earned: Amount
+    released: Amount
+    held: Amount
+    returned: Amount
     lost_stake: Amount
     slashed: bool
     banned: bool
@@ -79,7 +83,7 @@ class Summary(BaseModel):
     @property
     def pay(self) -> int:
         """What the workers and the verifier have earned."""
-        return sum(worker.earned for worker in self.workers) + self.verifier_pay
+        return sum(worker.released for worker in self.workers) + self.verifier_pay
 
     @property
     def refunds(self) -> int:
@@ -88,7 +92,7 @@ class Summary(BaseModel):
 
 
 def read_summary(people: People, history: JobHistory, backers: list[BackerSummary]) -> Summary:
-    """Return the summary of a job that has ended, and whose backers are refunded."""
+    """Return the summary of a job that is settled, and whose backers are refunded."""
     chain, job = people.network.reader, history.job
     block = chain.block_number()
 
@@ -103,7 +107,7 @@ def read_summary(people: People, history: JobHistory, backers: list[BackerSummar
         rounds=sum(bool(record.work) for record in history.records),
         first_workers=next(len(item.plan.replicas) for item in history.rounds if item.record.work),
         losses=(losses[0], losses[-1]),
-        price=job.terms.highest_price,
+        price=job.terms.price,
         workers=[_read_worker(people, history, volunteer) for volunteer in VOLUNTEERS],
         backers=backers,
         verifier_pay=job.terms.start_fee + job.recorded_steps * job.terms.verifier_price,
@@ -128,10 +132,13 @@ def find_failures(summary: Summary) -> list[str]:
     }
     for worker in workers:
         name = worker.name
-        checks[f"{name} was paid the one price for each step"] = 0 < worker.earned == worker.steps * summary.price
+        recorded = worker.steps * summary.price
+        checks[f"all pay of {name} is released or returned"] = worker.released + worker.returned == recorded
         if worker.fate == "cheats":
             checks[f"{name} is slashed and banned"] = worker.slashed and worker.banned and worker.lost_stake > 0
+            checks[f"{name} has lost its held pay"] = worker.returned > 0
             continue
+        checks[f"{name} was paid the one price for each step"] = 0 < worker.released == recorded
         checks[f"{name} is honest, and keeps its stake"] = not (worker.lost_stake or worker.banned)
         if worker.fate == "leaves":
             checks[f"{name} has left before the end"] = not worker.stays_to_end
@@ -147,17 +154,17 @@ def find_failures(summary: Summary) -> list[str]:
 def describe_summary(summary: Summary) -> str:
     """Return a table of the workers, one of the backers, and the sum of the money."""
     number = partial(show_amount, unit=False)
-    workers = [
-        (item.name, " ".join(item.classes), item.fate, item.steps, number(item.earned), number(item.lost_stake))
-        for item in summary.workers
-    ]
+    workers = []
+    for item in summary.workers:
+        amounts = map(number, (item.released, item.held, item.returned, item.lost_stake))
+        workers.append((item.name, " ".join(item.classes), item.fate, item.steps, *amounts))
     backers = [(item.name, number(item.pledge), number(item.refund)) for item in summary.backers]
     sums = {"Pay": summary.pay, "Fees": summary.fees, "Refunds": summary.refunds, "Pledges": summary.pledges}
     return "\n\n".join(
         [
-            format_table(("WORKER", "CLASS", "FATE", "STEPS", "EARNED", "STAKE LOST"), workers),
+            format_table(("WORKER", "CLASS", "FATE", "STEPS", "RELEASED", "HELD", "RETURNED", "STAKE LOST"), workers),
             format_table(("BACKER", "PLEDGE", "REFUND"), backers),
-            f"All in {currency_symbol()}. Every worker has got {number(summary.price)} for a step.",
+            f"All in {currency_symbol()}. The price of a step is {number(summary.price)}.",
             "\n".join(f"{label:<8}{exact_amount(amount)}" for label, amount in sums.items()),
         ]
     )
@@ -169,6 +176,7 @@ def _read_worker(people: People, history: JobHistory, volunteer: Volunteer) -> W
     updates = [work.steps for record in history.records for work in record.work if work.worker in leases]
     classes = {item for lease in leases for item in history.classes[lease]}
     account = people.network.reader.vault.get_account(address)
+    pay = read_pay(people.network.reader, history.job, address).amounts
     return WorkerSummary(
         name=volunteer.name,
         fate=volunteer.fate,
@@ -177,7 +185,9 @@ def _read_worker(people: People, history: JobHistory, volunteer: Volunteer) -> W
         steps=sum(updates),
         best_update=max(updates, default=0),
         stays_to_end=any(lease.ends_at >= history.job.ends_at for lease in leases.values()),
-        earned=sum(lease.earned for lease in leases.values()),
+        released=pay["released"],
+        held=pay["held"] + pay["frozen"],
+        returned=pay["returned"],
         lost_stake=parse_amount(STAKE) - account.stake,
         slashed=any(lease.slashed for lease in leases.values()),
         banned=account.banned,

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 from sentinel_market.cli.membership.roles import RoleOptions
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.costs.rates import REFERENCE_FLOPS, usual_hourly_price
+from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically
@@ -102,17 +103,24 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
     deployment = chain.deployment
     max_reserved = stake if options.max_stake is None else min(stake, options.max_stake)
     return {
+        "Held pay": (
+            "A single replica pays after each round. A swarm holds your pay until one random update has passed its "
+            f"audit. That is due after a tenth of the job or {_describe_period(MAX_SAMPLE_SECONDS)}, whichever is "
+            "sooner, and a queue of audits can add days. `sentinel status` says when pay is expected."
+        ),
         "Reserved": (
-            f"A slot reserves up to {show_amount(max_reserved)} while you hold it. Taking stake out takes "
-            f"{_describe_period(deployment.slashable_period)}. Pay never waits."
+            f"A job reserves up to {show_amount(max_reserved)} until you have left and its pay is settled. "
+            f"Taking stake out takes {_describe_period(deployment.slashable_period)} more."
         ),
         "Deposit": (
             f"A part of that, {show_amount(deployment.min_deposit)}, is burnt if a step fails its check, or if you go "
-            "silent before your first paid step in a slot. Ctrl-C and `sentinel pause` finish the round, and keep it."
+            "silent before your first recorded step in a slot. Ctrl-C and `sentinel pause` finish the round, "
+            "and keep it."
         ),
         "At risk": (
-            f"You lose half of the slot's stake, and are banned, if {deployment.countersignatures + 1} verifiers sign "
-            f"that a step of yours is false. There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
+            "A failed audit freezes the pay that it stands for. You lose your held pay and half of the job's stake, "
+            f"and are banned, if {deployment.countersignatures + 1} verifiers sign that a step of yours is false. "
+            f"There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
             "Work that they do not record is not paid: up to 45 minutes in a usual job, and 4.5 hours in one with "
             "the longest rounds."
         ),
@@ -126,7 +134,7 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
 def _verifier_risks(chain: ChainClient) -> dict[str, str]:
     return {
         "Admission": f"You need no stake. The network's owner, {chain.registry.owner()}, admits and removes verifiers.",
-        "At risk": "You pay the gas of round records, and a round that gets none is not paid. A removal is final.",
+        "At risk": "You pay the gas of records and settlements, and earn nothing without them. A removal is final.",
     }
 
 

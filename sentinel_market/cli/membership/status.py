@@ -11,6 +11,7 @@ from sentinel_market.network.chain.staking import RESERVE_TRANSACTIONS, gas_rese
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
+from sentinel_market.network.pay import JobPay, read_pay
 from sentinel_market.protocol.history import Drop
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import SentinelError
@@ -26,7 +27,8 @@ class AccountStatus:
         time: The block's timestamp.
         wallet: The account's own ERC-20 balance, outside the contracts.
         vault: Its pay, stake and hot key in the StakeVault contract.
-        slots: The slots that it holds, as sorted pairs of job and slot number. Each slot reserves some of its stake.
+        pay: Its position in each job that reserves its stake, and in each swarm with its pay that is not refunded yet.
+        late_pay: The coordinator's reasons for late pay, by the job's number.
         is_verifier: Whether it is an admitted verifier.
         gas: The native token balance, in wei, of the account and of its registered hot key.
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.
@@ -42,7 +44,8 @@ class AccountStatus:
     time: int
     wallet: int
     vault: Account
-    slots: list[tuple[Job, int]]
+    pay: tuple[JobPay, ...]
+    late_pay: dict[int, str]
     is_verifier: bool
     gas: dict[str, int]
     low_on_gas: tuple[str, ...]
@@ -73,13 +76,15 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
         needed_gas = dict.fromkeys(gas, reserve // 2)  # Below this, `join` and `tune` ask for gas too.
         if is_verifier and vault.hot_key != account:
             needed_gas[account] = reserve // RESERVE_TRANSACTIONS  # A verifier's cold key rarely sends anything.
+        pay = _read_all_pay(chain, account, open_jobs, block)
         status = AccountStatus(
             account=account,
             identity=identity,
             time=time,
             wallet=chain.token.balance_of(account, block=block),
             vault=vault,
-            slots=_list_slots(chain, account, block) if vault.reserved_stake else [],
+            pay=pay,
+            late_pay=_read_late_pay(chain, account) if any(entry.pending for entry in pay) else {},
             is_verifier=is_verifier,
             gas=gas,
             low_on_gas=tuple(address for address, wei in gas.items() if wei < needed_gas[address]),
@@ -93,10 +98,21 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
     return statuses
 
 
-def _list_slots(chain: ChainClient, account: str, block: int) -> list[tuple[Job, int]]:
-    leases = chain.market.list_held_leases(account, block=block)
-    slots = [(chain.market.get_job(lease.job, block=block), lease.id.slot) for lease in leases]
-    return sorted(slots, key=lambda job_and_slot: (job_and_slot[0].number, job_and_slot[1]))
+def _read_all_pay(chain: ChainClient, account: str, open_jobs: Sequence[Job], block: int) -> tuple[JobPay, ...]:
+    # Frozen pay outlasts the reservation of stake, but it keeps its job among the open ones.
+    jobs = {job.id: job for job in open_jobs if job.payroll.num_samples}
+    for position in chain.market.list_positions(account, block=block):
+        jobs[position.job] = chain.market.get_job(position.job, block=block)
+    entries = [read_pay(chain, job, account) for job in sorted(jobs.values(), key=lambda job: job.number)]
+    return tuple(entry for entry in entries if entry.position.reserved or entry.position.newest_sample)
+
+
+def _read_late_pay(chain: ChainClient, account: str) -> dict[int, str]:
+    try:
+        with connect_coordinator(chain) as coordinator:
+            return coordinator.get_late_pay(account)
+    except SentinelError:
+        return {}
 
 
 def _read_drops(chain: ChainClient, account: str) -> tuple[Drop, ...] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection
+from dataclasses import replace
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, Response
@@ -29,10 +30,10 @@ from sentinel_market.coordinator.services.continuation import copy_start
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
-from sentinel_market.coordinator.services.retention import evict_former_worker
-from sentinel_market.coordinator.storage.limits import Role, RoleLimitError, max_message_bytes
+from sentinel_market.coordinator.services.retention import evict_evidence, evict_former_worker
+from sentinel_market.coordinator.storage.limits import Party, Role, RoleLimitError, StorageLimitError, max_message_bytes
 from sentinel_market.engine.config.spec import Digest
-from sentinel_market.network.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs
+from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, MAX_STATUS_BYTES, FeedResponse, ReportedJobs
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
@@ -152,8 +153,17 @@ async def get_blob(
 
 
 @router.put("/jobs/{job}/blobs/{digest}", status_code=204, responses=_UPLOAD_ERRORS, openapi_extra=BINARY_BODY)
-async def put_blob(*, access: _Member, coordinator: CoordinatorDep, digest: _BlobDigest, body: BodyDep) -> None:
+async def put_blob(
+    *,
+    access: _Member,
+    coordinator: CoordinatorDep,
+    digest: _BlobDigest,
+    body: BodyDep,
+    evidence: Annotated[bool, Query(description="Use a verifier's separate quota for evidence.")] = False,
+) -> None:
     """Upload a blob, which counts against the sender's storage quota."""
+    if evidence and access.party.role is Role.VERIFIER:
+        access = replace(access, party=Party(Role.REPORTER, access.party.address))
     async with _storing(coordinator, access):
         await coordinator.blobs.put(access, digest, body.stream(), size=body.size)
 
@@ -206,11 +216,15 @@ async def get_statuses(*, job: _JobOfStatusReader, coordinator: CoordinatorDep) 
     return await coordinator.statuses.read(job, await coordinator.jobs.load_state(job))
 
 
-@router.get("/reported-jobs", dependencies=[Depends(_require_judge_or_owner)], responses=errors(401, 403))
-async def get_reported_jobs(coordinator: CoordinatorDep) -> ReportedJobs:
+@router.get("/reported-jobs", dependencies=[Depends(_require_judge_or_owner)], responses=errors(401, 403, 422))
+async def get_reported_jobs(
+    *,
+    coordinator: CoordinatorDep,
+    start: Annotated[int, Query(ge=0, lt=2**53, description="The number of jobs on the earlier pages.")] = 0,
+) -> ReportedJobs:
     """Return the jobs that have a report. Only admitted verifiers and the network's owner may ask."""
     job_ids = await coordinator.feeds.list_reported_jobs()
-    return ReportedJobs(jobs=tuple(job_ids))
+    return ReportedJobs(jobs=tuple(job_ids[start : start + MAX_REPORTED_JOBS]))
 
 
 async def _require_blob_size(coordinator: Coordinator, access: JobAccess, digest: str) -> int:
@@ -222,11 +236,16 @@ async def _require_blob_size(coordinator: Coordinator, access: JobAccess, digest
 
 @contextlib.asynccontextmanager
 async def _storing(coordinator: Coordinator, access: JobAccess) -> AsyncIterator[None]:
-    """Count an upload as in progress. If the workers' quota is full, evict a former worker's blobs for the retry."""
+    """Count an upload as in progress. If the quota of the workers or of evidence is full, make room for the retry."""
     with coordinator.jobs.count_request(access):
         try:
             yield
         except RoleLimitError:
             worker_keys = await coordinator.authorizer.list_worker_keys(access.job)
             await coordinator.blobs.run_in_thread(evict_former_worker, coordinator, access.job, worker_keys)
+            raise
+        except StorageLimitError:
+            is_evidence = access.party.role is Role.REPORTER
+            if is_evidence and await coordinator.blobs.run_in_thread(evict_evidence, coordinator, access):
+                raise HTTPException(429, "older evidence was deleted to make room; send this again") from None
             raise

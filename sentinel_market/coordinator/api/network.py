@@ -90,6 +90,7 @@ async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, contex
 async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Response:
     """Return the metrics in the text format of Prometheus."""
     gateway.charge_address(context, _METRICS_COST)
+    gateway.metrics.unruled_reports.set(coordinator.audits.count_unruled_reports())
     # If the database or the chain is down, the operator still needs the other metrics.
     with contextlib.suppress(SQLAlchemyError, ChainUnavailableError, TimeoutError):
         gateway.metrics.stalled_jobs.set(await asyncio.to_thread(coordinator.stalls.count))

@@ -100,6 +100,11 @@ class BlobRepository(Repository):
             query = query.where(BLOBS.c.stored_at < stored_before)
         return self._engine.fetch_column(query)
 
+    def list_evidence(self, job_id: str) -> dict[str, str]:
+        """Return the verifier that is charged for each blob of evidence, by the blob's digest."""
+        query = select(BLOBS.c.digest, BLOBS.c.party).filter_by(job=job_id, role=Role.REPORTER.value)
+        return dict(self._engine.fetch(query))
+
     def is_from_worker(self, job_id: str, digest: str) -> bool:
         """Return whether a worker is charged for a blob."""
         return bool(self._engine.fetch(select(BLOBS).filter_by(job=job_id, digest=digest, role=Role.WORKER.value)))

@@ -71,10 +71,10 @@ class JobRepository(Repository):
         with self._engine.begin() as connection:
             return connection.scalar(select(JOBS.c.reported_at).filter_by(job=job_id)) is not None
 
-    def list_reported(self, limit: int) -> list[str]:
+    def list_reported(self) -> list[str]:
         """Return the ids of the jobs whose feeds hold a report, with the most recently reported first."""
-        query = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None)).order_by(JOBS.c.reported_at.desc())
-        return self._engine.fetch_column(query.limit(limit))
+        query = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
+        return self._engine.fetch_column(query.order_by(JOBS.c.reported_at.desc(), JOBS.c.job))
 
     def get_file(self, job_id: str) -> bytes | None:
         """Return a job's file, or None if nobody has uploaded it."""

@@ -25,6 +25,7 @@ from sentinel_market.protocol.messages import (
     Envelope,
     Message,
     ReportMessage,
+    SettlementMessage,
     Signed,
     StepMessage,
     UpdateMessage,
@@ -225,6 +226,8 @@ def fill_page(feed_id: str, messages: Iterable[tuple[int, str, str]], *, end: in
 def _find_cursor(message: Message) -> int | None:
     if isinstance(message, VoteMessage):
         return message.record.total_steps
+    if isinstance(message, SettlementMessage):
+        return message.settlement.sample
     return message.cursor if isinstance(message, StepMessage) else None
 
 

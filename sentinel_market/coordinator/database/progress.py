@@ -16,6 +16,7 @@ from sqlalchemy import ColumnElement, func, select
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MESSAGES
 from sentinel_market.engine.config.metrics import ValidationPoint
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
@@ -23,6 +24,8 @@ from sentinel_market.protocol.messages import (
     FindingMessage,
     Message,
     ReportMessage,
+    RulingMessage,
+    SettlementMessage,
     Signed,
     ValidationLossMessage,
     VoteMessage,
@@ -34,6 +37,7 @@ from sentinel_market.utils.errors import MalformedError
 MAX_CURVE_UPDATES: Final = 4096
 _MAX_ROWS_PER_POINT: Final = 64
 _MAX_VOTES: Final = 300
+_MAX_VERDICTS: Final = 64
 _MAX_VOTE_BYTES: Final = 2 << 20
 
 
@@ -62,7 +66,7 @@ class ProgressRepository(Repository):
     def list_merged_curve(
         self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
     ) -> list[tuple[int, float]]:
-        """Return a point per round of a swarm: the job's steps so far, and the mean `metric` of the paid updates."""
+        """Return a point per round of a swarm: the job's steps so far, and the mean `metric` of its updates."""
         digests: list[str] = []
         for entry in rounds:
             digests += [work.newest_update for work in entry.work]
@@ -105,10 +109,23 @@ class ProgressRepository(Repository):
         # The votes of an older protocol version have further fields.
         return [VoteMessage.model_validate_json(text, extra="ignore") for text in texts]
 
-    def list_findings(self, job_id: str, limit: int) -> list[tuple[str, FindingMessage]]:
+    def list_damage_votes(self, job: Job) -> list[VoteMessage]:
+        """Return the votes that call a job damaged at its recorded steps."""
+        conditions = (MESSAGES.c.cursor == job.recorded_steps, MESSAGES.c.text.contains(f'"{Cause.DAMAGED}"'))
+        rows = self._list_messages(job.id, ["vote"], _MAX_VERDICTS, *conditions)
+        votes = [VoteMessage.model_validate_json(row.text, extra="ignore") for row in rows]
+        return [vote for vote in votes if vote.failure is not None and vote.failure.cause is Cause.DAMAGED]
+
+    def list_verdicts(self, job_id: str, sample: int) -> list[SettlementMessage]:
+        """Return each verifier's newest message about a sample."""
+        rows = self._list_messages(job_id, ["settlement"], _MAX_VERDICTS, MESSAGES.c.cursor == sample)
+        newest = {row.party: row.text for row in rows}
+        return [SettlementMessage.model_validate_json(text) for text in newest.values()]
+
+    def list_findings(self, job_id: str, limit: int | None) -> list[tuple[str, FindingMessage]]:
         """Return the first findings of a job, each with the account of its verifier."""
         rows = self._list_messages(job_id, ["finding"], limit)
-        return [(row.party, FindingMessage.model_validate_json(row.text)) for row in rows]
+        return [(row.party, FindingMessage.model_validate_json(row.text, extra="ignore")) for row in rows]
 
     def list_case_messages(self, job_id: str, limit: int) -> list[Signed[Message]]:
         """Return the first reports and rulings of a job."""
@@ -118,9 +135,15 @@ class ProgressRepository(Repository):
                 messages.append(open_envelope(Envelope(text=row.text, signature=row.signature)))
         return messages
 
-    def list_reports(self) -> list[Report]:
-        """Return the reports in all feeds."""
+    def list_rulings(self, job_id: str) -> list[RulingMessage]:
+        """Return all rulings in a job's feed."""
+        return [RulingMessage.model_validate_json(row.text) for row in self._list_messages(job_id, ["ruling"], None)]
+
+    def list_reports(self, job_id: str | None = None) -> list[Report]:
+        """Return the reports in one job's feed, or in all feeds."""
         jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
+        if job_id is not None:
+            jobs = jobs.filter_by(job=job_id)
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
         return [ReportMessage.model_validate_json(text).report for text in self._engine.fetch_column(query)]
 
@@ -149,7 +172,7 @@ class ProgressRepository(Repository):
         return times
 
     def _list_messages(
-        self, job_id: str, kinds: list[str], limit: int, *conditions: ColumnElement[bool]
+        self, job_id: str, kinds: list[str], limit: int | None, *conditions: ColumnElement[bool]
     ) -> Sequence[Any]:
         query = (
             select(MESSAGES)

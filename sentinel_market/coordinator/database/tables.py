@@ -34,7 +34,7 @@ MESSAGES: Final = Table(
     Column("kind", String, nullable=False),
     Column("topic", String),  # Readers select by it.
     Column("replica", BigInteger),
-    Column("cursor", BigInteger),  # The cursor of a worker's step, or the steps of a vote's checkpoint.
+    Column("cursor", BigInteger),  # A worker's cursor, the steps of a vote's checkpoint, or a settlement's sample.
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
     Column("reward", BigInteger),  # The mean reward of a step, in millionths.
     Column("blob", String),  # The message keeps this blob from being deleted.

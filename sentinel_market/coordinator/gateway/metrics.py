@@ -21,6 +21,7 @@ class PrometheusMetrics:
         self.listings = Gauge("sentinel_listings", "Machines that are online.", ["role"], registry=registry)
         self.stalled_jobs = Gauge("sentinel_stalled_jobs", "Jobs whose next record is overdue.", registry=registry)
         self.audits = Gauge("sentinel_audits", "Audits in recent jobs.", ["verifier", "state"], registry=registry)
+        self.unruled_reports = Gauge("sentinel_unruled_reports", "Reports without a ruling.", registry=registry)
         self.disk_free = Gauge("sentinel_disk_free_bytes", "Free space in the data directory.", registry=registry)
         self.faucet_payouts_left = Gauge(
             "sentinel_faucet_payouts_left", "New members that the faucet's gas can fund today.", registry=registry

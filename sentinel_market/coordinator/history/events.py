@@ -1,37 +1,33 @@
 """Convert the contracts' logs into the events of the index, without I/O.
 
-The vault's `Credited` does not say what a payment is for. The purpose follows from the log before it, and the order in
-which contracts/Market.sol and contracts/Court.sol pay.
+The vault's `Credited` does not say what a payment is for. A worker's pay has a `PayMoved` of its own, and a refund and
+the rewards of a slash follow their logs. All other credits are the fees of the verifiers and of the coordinator.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
 
 from sentinel_market.network.chain.logs import ChainEvent
 from sentinel_market.network.chain.structs import decode_record, decode_slash
 from sentinel_market.protocol.history import Event, Round
-from sentinel_market.protocol.market import LeaseId, Slash
+from sentinel_market.protocol.market import Slash
+from sentinel_market.protocol.settlement import Outcome
 
 JOB_LOGS: Final = {
     "JobPosted": ("posted", "submitter", "budget"),
     "JobClosed": ("closed", None, None),
     "JobRefunded": ("refunded", None, "refund"),
-    "SlotClaimed": ("claimed", "worker", "price"),
+    "SlotClaimed": ("claimed", "worker", None),
     "SlotLeft": ("left", "worker", None),
     "WorkerDropped": ("dropped", "worker", "burnt"),
 }
 """Maps a log's name to (the event's kind, the argument that has the account, the argument that has the amount)."""
-
-
-@dataclass
-class JobPast:
-    """A job's state before the new logs: the worker and the price of each lease, and the newest round."""
-
-    claims: dict[LeaseId, tuple[str, int]] = field(default_factory=dict)
-    newest_round: Round | None = None
+_PAY_KINDS: Final = (None, "held", "worker", "frozen", "burnt", "returned")
+"""The kind of event for each state of pay in `PayMoved`. The first state is that of a step before its record."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +41,7 @@ class Entry:
 
 def interpret_logs(
     logs: Sequence[ChainEvent],
-    pasts: Mapping[str, JobPast],
+    newest_rounds: dict[str, Round | None],
     *,
     block_times: Mapping[int, int],
     coordinator: str,
@@ -55,20 +51,31 @@ def interpret_logs(
 
     Args:
         logs: The logs of jobs, in the order of the chain.
-        pasts: The state of each of these jobs before the logs. It is updated in place.
+        newest_rounds: The newest round of each of these jobs before the logs. It is updated in place.
         coordinator: The account that gets the coordinator's fees.
         first_id: The id of the first new event.
     """
     entries: list[Entry] = []
+    moved_pay = _sum_moved_pay(logs)
     for log, credits in _attach_credits(logs):
         job_id = log.args["job"].hex()
         time = block_times[log.block]
+        rows: list[dict[str, Any]]
         if log.name == "RoundClosed":
-            rows = _interpret_round(log, credits, pasts[job_id], time=time, coordinator=coordinator)
+            entry = newest_rounds[job_id] = _summarize_round(log, newest_rounds[job_id], time)
+            kind = "accepted" if entry.parent == job_id else "round"
+            rows = [{"kind": kind, "amount": moved_pay[log.args["digest"]], "steps": entry.steps, "details": entry}]
+        elif log.name == "SampleSettled":
+            kind = f"sample_{Outcome(log.args['outcome']).name.lower()}"
+            rows = [{"kind": kind, "account": log.args["worker"], "amount": moved_pay[_name_sample(log)]}]
+        elif log.name == "PayMoved":
+            rows = list(_interpret_move(log))
         elif log.name == "StakeSlashed":
-            rows = _interpret_slash(log, credits)
+            rows = list(_interpret_slash(log, credits))
         else:
-            rows = _interpret_job_log(log, pasts[job_id])
+            rows = [_interpret_job_log(log)]
+        if log.name not in ("StakeSlashed", "JobRefunded"):
+            rows += _interpret_fees(credits, coordinator)
         for row in rows:
             details = row.pop("details", None)
             place = {"block": log.block, "transaction": log.transaction, "time": time, "job": job_id}
@@ -76,22 +83,47 @@ def interpret_logs(
     return entries
 
 
+def _sum_moved_pay(logs: Sequence[ChainEvent]) -> Counter[object]:
+    """Return the workers' pay in each record by its digest, and in each settled sample by `_name_sample`."""
+    amounts: Counter[object] = Counter()
+    record = None
+    for log in logs:
+        if log.name == "RoundClosed":
+            record = log.args["digest"]
+        elif log.name == "PayMoved" and _PAY_KINDS[log.args["source"]] is None:
+            amounts[record] += log.args["amount"]
+        elif log.name == "PayMoved":
+            amounts[_name_sample(log)] = log.args["amount"]
+    return amounts
+
+
+def _name_sample(log: ChainEvent) -> tuple[bytes, int]:
+    return log.args["job"], log.args["sample"]
+
+
 def _attach_credits(logs: Sequence[ChainEvent]) -> list[tuple[ChainEvent, list[tuple[str, int]]]]:
-    """Group each `Credited` log, as an account and an amount, with the log that precedes it."""
+    """Group each `Credited` log, as an account and an amount, with the log that precedes it. Skip the workers' pay."""
+    releases: Counter[tuple[str, str, int]] = Counter()
+    for log in logs:
+        if log.name == "PayMoved" and _PAY_KINDS[log.args["target"]] == "worker":
+            releases[log.transaction, log.args["worker"], log.args["amount"]] += 1
     groups: list[tuple[ChainEvent, list[tuple[str, int]]]] = []
     for log in logs:
         if log.name != "Credited":
             groups.append((log, []))
+            continue
+        account = log.args["account"]
+        amount = log.args["amount"]
+        if releases[log.transaction, account, amount]:
+            releases[log.transaction, account, amount] -= 1
         elif groups and groups[-1][0].transaction == log.transaction:
-            groups[-1][1].append((log.args["account"], log.args["amount"]))
+            groups[-1][1].append((account, amount))
     return groups
 
 
-def _interpret_job_log(log: ChainEvent, past: JobPast) -> Iterator[dict[str, Any]]:
+def _interpret_job_log(log: ChainEvent) -> dict[str, Any]:
     kind, account, amount = JOB_LOGS[log.name]
-    if kind == "claimed":
-        past.claims[LeaseId(**log.args["id"])] = (log.args["worker"], log.args["price"])
-    yield {
+    return {
         "kind": kind,
         "account": log.args[account] if account else None,
         "amount": log.args[amount] if amount else 0,
@@ -99,16 +131,12 @@ def _interpret_job_log(log: ChainEvent, past: JobPast) -> Iterator[dict[str, Any
     }
 
 
-def _interpret_round(
-    log: ChainEvent, credits: Sequence[tuple[str, int]], past: JobPast, *, time: int, coordinator: str
-) -> Iterator[dict[str, Any]]:
-    """Yield the round, and then its payments. The market pays workers, verifiers and the coordinator, in this order."""
+def _summarize_round(log: ChainEvent, previous: Round | None, time: int) -> Round:
     record = decode_record(log.args["record"])
-    previous = past.newest_round
     steps_before = 0 if previous is None else previous.steps
     # The contract checks a record's work but not its cursors, so the work bounds the steps that are counted.
     steps = max(0, min(record.total_steps - steps_before, sum(work.steps for work in record.work)))
-    past.newest_round = Round(
+    return Round(
         number=0 if previous is None else previous.number + 1,
         time=time,
         steps=steps_before + steps,
@@ -118,28 +146,23 @@ def _interpret_round(
         roster=record.roster,
         faulty=record.faulty,
         work=record.work,
-        block_hash=log.block_hash,
     )
-    yield {
-        "kind": "accepted" if record.parent == record.job else "round",
-        "amount": sum(amount for _, amount in credits),
-        "steps": steps_before + steps,
-        "details": past.newest_round,
-    }
 
-    paid_workers = 0
-    for work in record.work:
-        if work.steps and work.worker in past.claims:
-            account, price = past.claims[work.worker]
-            if price > 0:  # The vault logs no credit for an amount of zero.
-                paid_workers += 1
-            pay = {"account": account, "amount": price * work.steps, "steps": work.steps}
-            yield {"kind": "worker", **pay, **vars(work.worker)}
-    for number, (account, amount) in enumerate(credits[paid_workers:], start=paid_workers + 1):
-        if number == len(credits) and account == coordinator:
-            yield {"kind": "coordinator", "account": account, "amount": amount}
-        else:
-            yield {"kind": "verifier", "account": account, "amount": amount, "steps": steps}
+
+def _interpret_move(log: ChainEvent) -> Iterator[dict[str, Any]]:
+    """Subtract a worker's pay from one state and add it to another, so that the totals are its present pay."""
+    for side, sign in (("source", -1), ("target", 1)):
+        kind = _PAY_KINDS[log.args[side]]
+        if kind is not None:
+            pay = {"amount": sign * log.args["amount"], "steps": sign * log.args["steps"]}
+            yield {"kind": kind, "account": log.args["worker"], **pay}
+
+
+def _interpret_fees(credits: Sequence[tuple[str, int]], coordinator: str) -> Iterator[dict[str, Any]]:
+    """The market pays the coordinator last. Its account may also be one of the verifiers."""
+    for number, (account, amount) in enumerate(credits, start=1):
+        is_coordinator = number == len(credits) and account == coordinator
+        yield {"kind": "coordinator" if is_coordinator else "verifier", "account": account, "amount": amount}
 
 
 def _interpret_slash(log: ChainEvent, credits: Sequence[tuple[str, int]]) -> Iterator[dict[str, Any]]:

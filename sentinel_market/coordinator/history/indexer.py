@@ -27,7 +27,7 @@ _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
 _MIN_STEP_SECONDS: Final = 0.25
 """The shortest time between the starts of two steps, which limits the load on the node during a catch-up."""
-_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
+_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "PayMoved", "SampleSettled", "StakeSlashed"})
 """The logs that always yield at least one event."""
 
 
@@ -152,10 +152,10 @@ class Indexer:
     ) -> None:
         job_logs = [entry for entry in logs if "job" in entry.args]
         job_ids = {entry.args["job"].hex() for entry in job_logs}
-        earlier_job_states, next_event_id = self._store.read_pasts(job_ids)
+        newest_rounds, next_event_id = self._store.read_newest_rounds(job_ids)
         entries = interpret_logs(
             job_logs,
-            earlier_job_states,
+            newest_rounds,
             block_times=block_times,
             coordinator=self._chain.deployment.coordinator,
             first_id=next_event_id,
@@ -175,6 +175,8 @@ class Indexer:
         events = [
             *(market[name] for name in JOB_LOGS),
             market.RoundClosed,
+            market.PayMoved,
+            market.SampleSettled,
             reader.get_contract("Court").events.StakeSlashed,
             reader.get_contract("StakeVault").events.Credited,
             reader.get_contract("VerifierRegistry").events.VerifierRemoved,

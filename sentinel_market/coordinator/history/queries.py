@@ -32,9 +32,10 @@ from sentinel_market.protocol.history import (
     Leader,
     PaidRole,
     Round,
+    UnreleasedPay,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Domain, Job, LeaseId, Slash
+from sentinel_market.protocol.market import Domain, Job, LeaseId, Report, Slash
 from sentinel_market.protocol.messages import collect_drops
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case, collect_cases
@@ -62,8 +63,8 @@ class JobCase:
 class History:
     """Blocking, thread-safe queries on the index. Lists are ordered newest first.
 
-    A `Job` is a snapshot from after its newest event. Only its block and time follow the index's head, so the
-    auction price of a vacant slot may be out of date. Addresses must be checksummed.
+    A `Job` is a snapshot from after its newest event. Only its block and time follow the index's head.
+    Addresses must be checksummed.
 
     Args:
         deployment: The `ChainClient.label` of the chain and its contracts.
@@ -126,11 +127,22 @@ class History:
         with self._engine.begin() as connection:
             return read_rounds(connection, job_id, limit)
 
-    def list_convicted(self, job: Job) -> set[LeaseId]:
-        """Return the leases for which `verification.ledger.is_convicted` holds."""
-        kinds = ("slashed", "dropped") if job.terms.threshold > 1 else ("slashed",)
-        rows = self._fetch(select(INDEX_EVENTS).filter_by(job=job.id).where(INDEX_EVENTS.c.kind.in_(kinds)))
-        return {LeaseId(row.slot, row.lease) for row in rows if row.kind == "slashed" or int(row.amount)}
+    def list_workers(self, job_id: str) -> dict[LeaseId, str]:
+        """Return the account that has claimed each lease of a job."""
+        rows = self._fetch(select(INDEX_EVENTS).filter_by(job=job_id, kind="claimed"))
+        return {LeaseId(row.slot, row.lease): row.account for row in rows}
+
+    def list_unruled_reports(self, job_id: str) -> list[Report]:
+        """Return the reports on which no other verifier has ruled, unless their account is slashed in this job."""
+        reports = {self._digest_report(report): report for report in self._database.progress.list_reports(job_id)}
+        if not reports:
+            return []
+        for ruling in self._database.progress.list_rulings(job_id):
+            if ruling.case in reports and ruling.verifier != reports[ruling.case].reporter:
+                del reports[ruling.case]
+        slashed = self._engine.fetch_column(select(INDEX_EVENTS.c.account).filter_by(job=job_id, kind="slashed"))
+        leases = {lease for lease, account in self.list_workers(job_id).items() if account not in slashed}
+        return [report for report in reports.values() if report.accused in leases]
 
     def sample_rounds(self, job_id: str, *, limit: int) -> list[Round]:
         """Return up to `limit` evenly spaced rounds of a job, always including the newest."""
@@ -148,10 +160,12 @@ class History:
     def get_account(self, account: str) -> AccountHistory:
         """Return an account's totals over all jobs."""
         query = select(INDEX_TOTALS).filter_by(day=ALL_DAYS, account=account, job=ALL_JOBS)
-        amounts = {row.kind: int(row.amount) for row in self._fetch(query)}
-        return AccountHistory(
-            earned=sum(amounts.get(role, 0) for role in _PAID_ROLES), burnt_deposits=amounts.get("dropped", 0)
-        )
+        rows = self._fetch(query)
+        totals = {row.kind: (int(row.amount), row.steps) for row in rows}
+        pay = {state: totals.get(state, (0, 0)) for state in get_args(UnreleasedPay)}
+        pay["released"] = totals.get("worker", (0, 0))
+        burnt_deposits, _ = totals.get("dropped", (0, 0))
+        return AccountHistory(pay=pay, earned=_sum_pay(rows)["earned"], burnt_deposits=burnt_deposits)
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""
@@ -163,7 +177,8 @@ class History:
             rows = [row for row in totals if row.job == job.id]
             kinds = {row.kind for row in rows}
             roles = tuple(dict.fromkeys(role for kind, role in _ROLES.items() if kind in kinds))
-            account_jobs.append(AccountJob(job=job, roles=roles, **_sum_pay(rows)))
+            held = sum(int(row.amount) for row in rows if row.kind == "held")
+            account_jobs.append(AccountJob(job=job, roles=roles, held=held, **_sum_pay(rows)))
         return account_jobs
 
     def list_drops(self, account: str) -> list[Drop]:
@@ -200,7 +215,7 @@ class History:
         return earnings
 
     def list_leaders(self, *, job_id: str = ALL_JOBS, limit: int = 20) -> list[Leader]:
-        """Return the workers that were paid the most, in one job or in all. Banned accounts are left out."""
+        """Return the workers with the most released pay, in one job or in all. Banned accounts are left out."""
         other = INDEX_TOTALS.alias()
         totals = select(other).filter_by(account=INDEX_TOTALS.c.account, day=ALL_DAYS, job=ALL_JOBS)
         is_banned = totals.filter_by(kind="slashed").exists()

@@ -23,9 +23,9 @@ from sentinel_market.coordinator.database.tables import (
     INDEX_JOBS,
     INDEX_TOTALS,
 )
-from sentinel_market.coordinator.history.events import Entry, JobPast
+from sentinel_market.coordinator.history.events import Entry
 from sentinel_market.protocol.history import Event, IndexHead, Round
-from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.market import Job
 
 DAY: Final = 86_400
 ALL_DAYS: Final = -1
@@ -62,18 +62,11 @@ class IndexStore:
                     connection.execute(delete(table))
         return self._start
 
-    def read_pasts(self, job_ids: Iterable[str]) -> tuple[dict[str, JobPast], int]:
-        """Return the indexed state of each job, and the id of the next event."""
-        pasts = {}
+    def read_newest_rounds(self, job_ids: Iterable[str]) -> tuple[dict[str, Round | None], int]:
+        """Return the newest indexed round of each job, and the id of the next event."""
         with self._engine.begin() as connection:
-            for job_id in job_ids:
-                claims = select(INDEX_EVENTS).filter_by(job=job_id, kind="claimed")
-                rows = connection.execute(claims)
-                pasts[job_id] = JobPast(
-                    {LeaseId(row.slot, row.lease): (row.account, int(row.amount)) for row in rows},
-                    next(iter(read_rounds(connection, job_id, 1)), None),
-                )
-            return pasts, (connection.scalar(select(func.max(INDEX_EVENTS.c.id))) or 0) + 1
+            rounds = {job_id: next(iter(read_rounds(connection, job_id, 1)), None) for job_id in job_ids}
+            return rounds, (connection.scalar(select(func.max(INDEX_EVENTS.c.id))) or 0) + 1
 
     def list_transactions(self, first_block: int) -> set[str]:
         """Return the hashes of the indexed transactions from this block on."""

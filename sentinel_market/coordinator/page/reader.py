@@ -28,16 +28,21 @@ from sentinel_market.coordinator.page.views.job import (
     JobDetailView,
     JobListView,
     JobSummary,
+    PayView,
     build_job_view,
     explain_end,
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
 from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.engine.config.metrics import find_best
+from sentinel_market.protocol.held_pay import explain_held_pay
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.verdict import Verdict, judge_job
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
@@ -103,6 +108,7 @@ class ViewReader:
         record = None if indexed else self._chain.market.newest_record(job)
         pool = None if indexed else self._chain.pools.find_pool(job)
         validation = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
+        best = None if job.payroll.damaged else find_best(validation)  # Cheap weights can have the lowest loss.
         stride = len(validation) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
         thinned = validation[:-1][::stride] + validation[-1:]
@@ -127,6 +133,9 @@ class ViewReader:
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
+            verdict=self._judge(job),
+            best_steps=best.steps if best else None,
+            late_pay=self._explain_late_pay(job),
             cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
             metric=metric,
@@ -146,7 +155,7 @@ class ViewReader:
         chain = self._chain
         history = self._history
         block = chain.block_number()
-        leases = chain.market.list_held_leases(address, block=block)[:_MAX_ROWS]
+        positions = chain.market.list_positions(address, block=block)[:_MAX_ROWS]
         account = chain.vault.get_account(address, block=block)
         totals = history.get_account(address)
         cases = history.list_account_cases(address, limit=_MAX_ROWS)
@@ -154,9 +163,12 @@ class ViewReader:
         for row in cases:
             parties += [row.worker, row.case.report.reporter]
         reservations = []
-        for lease in leases:
-            job = chain.market.get_job(lease.job, block=block)
-            reservations.append(build_reservation_view(job, lease))
+        for position in positions:
+            job = chain.market.get_job(position.job, block=block)
+            reservations.append(build_reservation_view(job, position))
+        account_jobs = history.list_account_jobs(address, limit=_MAX_ROWS)
+        reasons = {row.job.number: self._explain_late_pay(row.job, address) for row in account_jobs if row.held}
+        pay = {state: PayView(amount=show_amount(amount), steps=steps) for state, (amount, steps) in totals.pay.items()}
         machines = []
         for listing, expires_at in self._database.listings.find_last([address]):
             offline_since = None if expires_at > time.time() else expires_at
@@ -168,6 +180,8 @@ class ViewReader:
             is_owner=address == chain.registry.owner(),
             time=chain.reader.block_time(block),
             earned=show_amount(totals.earned),
+            pay=pay,
+            late_pay={number: reason for number, reason in reasons.items() if reason},
             balance=show_amount(account.balance),
             stake=show_amount(account.stake),
             reserved_stake=show_amount(account.reserved_stake),
@@ -176,7 +190,7 @@ class ViewReader:
             burnt_deposits=show_amount(totals.burnt_deposits),
             drops=history.list_drops(address),
             reservations=reservations,
-            jobs=[build_job_row(row) for row in history.list_account_jobs(address, limit=_MAX_ROWS)],
+            jobs=[build_job_row(row) for row in account_jobs],
             reports=[build_report_view(row) for row in cases],
             machines=machines,
             symbol=currency_symbol(),
@@ -224,7 +238,30 @@ class ViewReader:
         return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]
 
     def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
-        return summarize_job(job, spec, self._explain_wait(job, spec), fee_bps=self._fee_bps)
+        return summarize_job(job, spec, self._explain_wait(job, spec), verdict=self._judge(job), fee_bps=self._fee_bps)
+
+    def _judge(self, job: Job) -> Verdict:
+        votes = self._database.progress.list_damage_votes(job) if job.is_over else []
+        voted_damaged = any(self._chain.domain.record_digest(vote.record) == job.newest_record for vote in votes)
+        return judge_job(job, voted_damaged=voted_damaged)
+
+    def _explain_late_pay(self, job: Job, account: str | None = None) -> str:
+        """Return why the oldest held pay of an account, or of any account, is late. Return "" if it is not."""
+        audits = self._audits.jobs.get(job.number)
+        if audits is None or not job.payroll.steps.held:
+            return ""
+        pending = (sample for sample in audits.samples if sample.outcome is Outcome.PENDING)
+        oldest = next((sample for sample in pending if account in (None, sample.worker)), None)
+        if oldest is None:
+            return ""
+        wait = explain_held_pay(
+            job,
+            [oldest],
+            statuses=[stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)],
+            verdicts=self._database.progress.list_verdicts(job.id, oldest.number),
+            contact_seconds=self._chain.network.contact_seconds,
+        )
+        return wait.text if wait is not None and wait.is_late else ""
 
     def _explain_wait(self, job: Job, spec: JobSpec | None) -> Wait:
         if job.has_ended:

@@ -147,5 +147,5 @@ class RunReader(ViewReader):
 def _is_current(pool: Pool) -> bool:
     """Return whether a pool is open, or has recently ended with a model."""
     if pool.job and pool.state == "ended":
-        return pool.job.recorded_steps > 0 and pool.time - pool.job.ends_at < _RECENT_SECONDS
+        return pool.job.recorded_steps > 0 and pool.time - pool.job.retained_from < _RECENT_SECONDS
     return pool.state != "expired"

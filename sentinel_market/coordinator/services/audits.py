@@ -1,7 +1,8 @@
 """Count each verifier's owed and proven audits, for the page, the metrics and `sentinel network reports`.
 
 A background task reads the new records from the event index, and the new proofs from the feeds, which take only valid
-proofs. Requests just read its results, so visitors cause no counting.
+proofs. It also reads a swarm's samples from the chain, and counts the reports without a ruling. Requests just read its
+results, so visitors cause no counting.
 
 The counts are only in memory, so a restart or a reorganization just counts again, and coordinators need no leader.
 """
@@ -15,14 +16,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pydantic import TypeAdapter
-
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.services.jobs import parse_stored_job_file
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.history import AuditTotals, Round
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage, LinkMessage
+from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage
+from sentinel_market.protocol.settlement import Payroll, Sample
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
@@ -30,13 +31,12 @@ from sentinel_market.verification.proofs import open_proof
 log = logging.getLogger(__name__)
 
 RECENT_SECONDS: Final = 604_800
-"""A job is counted until a week after its end, which is long before its feed is deleted."""
+"""A job is counted until a week after its end and its last settlement, which is long before its feed is deleted."""
 _NEWEST_ROUNDS: Final = 100
 """The first count of a job reads all its rounds. Later counts read only this many of the newest rounds."""
 _PAUSE_FACTOR: Final = 9
 """After counting a job, the task pauses this many times as long. So counting takes about a tenth of the time."""
 _MAX_PAUSE_SECONDS: Final = 10
-_PROOF_OR_LINK: TypeAdapter[AuditMessage | LinkMessage] = TypeAdapter(AuditMessage | LinkMessage)
 
 
 @dataclass
@@ -45,9 +45,11 @@ class JobAudits:
 
     Attributes:
         newest_round: The last round in the ledger.
-        position: The ledger has the proofs and the links up to this position of the feed.
+        position: The ledger has the proofs up to this position of the feed.
         tallies: One for each verifier. There are none until the stored proofs have been read.
         replayed_steps: The result of `count_replayed_steps`, which is counted with the tallies.
+        samples: A swarm's samples, which were read when the job had this `payroll`.
+        unruled_reports: The number of reports without a ruling.
     """
 
     ledger: AuditLedger
@@ -55,6 +57,9 @@ class JobAudits:
     position: int = 0
     tallies: Sequence[AuditTally] = ()
     replayed_steps: int | None = None
+    samples: Sequence[Sample] = ()
+    payroll: Payroll | None = None
+    unruled_reports: int = 0
 
 
 class AuditService:
@@ -64,10 +69,15 @@ class AuditService:
         jobs: The audits of each job, by its number.
     """
 
-    def __init__(self, database: Database, history: History) -> None:
+    def __init__(self, database: Database, history: History, chain: ChainClient) -> None:
         self.jobs: dict[int, JobAudits] = {}
         self._database = database
         self._history = history
+        self._chain = chain
+
+    def count_unruled_reports(self) -> int:
+        """Return the number of reports without a ruling in the recent jobs."""
+        return sum(audits.unruled_reports for audits in list(self.jobs.values()))
 
     def sum_audits(self, verifier: str) -> AuditTotals:
         """Return a verifier's totals over the recent jobs."""
@@ -90,14 +100,14 @@ class AuditService:
                     await asyncio.to_thread(self.count, job)
                     await asyncio.sleep(min(_PAUSE_FACTOR * (time.monotonic() - start), _MAX_PAUSE_SECONDS))
             except Exception as error:  # noqa: BLE001
-                # No failure of the database may end this task.
+                # No failure of the chain or the database may end this task.
                 log.warning("The audits cannot be counted now: %s", getattr(error, "orig", error))
                 await asyncio.sleep(_MAX_PAUSE_SECONDS)
             await asyncio.sleep(1)
 
     def count(self, job: Job) -> None:
         """Read a job's new records, and one page of its new proofs, so that a long job does not hold up the others."""
-        if job.time >= job.ends_at + RECENT_SECONDS:
+        if job.is_settled and job.time >= job.retained_from + RECENT_SECONDS:
             self.jobs.pop(job.number, None)
             return
         spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
@@ -105,6 +115,7 @@ class AuditService:
             return
         empty = JobAudits(AuditLedger(job.id, spec, job.terms.verifiers, job.terms.threshold))
         audits = self.jobs.setdefault(job.number, empty)
+        audits.unruled_reports = len(self._history.list_unruled_reports(job.id))
 
         known = audits.newest_round
         rounds = self._history.list_rounds(job.id, limit=_NEWEST_ROUNDS if known else None)
@@ -114,18 +125,22 @@ class AuditService:
             del self.jobs[job.number]
             return
         for entry in reversed(rounds):
-            audits.ledger.add_record(entry, entry.block_hash)
+            audits.ledger.add_record(entry)
             audits.newest_round = entry
+
+        # A proof is sent before its settlement, so the samples are read first.
+        if job.payroll.num_samples and job.payroll != audits.payroll:
+            market = self._chain.market
+            current = market.get_job(job.id)  # The node may have forgotten the state at the indexed block.
+            audits.samples = market.list_samples(current)
+            audits.payroll = current.payroll
 
         page = self._database.messages.read_page(job.id, audits.position, PROOFS_TOPIC)
         for text, _ in page.envelopes:
-            message = _PROOF_OR_LINK.validate_json(text)
-            if isinstance(message, LinkMessage):
-                audits.ledger.add_link(message)
-            else:
-                audits.ledger.add_proof(message, open_proof(message))
+            proof = AuditMessage.model_validate_json(text)
+            audits.ledger.add_proof(proof, open_proof(proof))
         audits.position = page.position
         if not page.more:
             audits.replayed_steps = audits.ledger.count_replayed_steps()
-            convicted = self._history.list_convicted(job)
-            audits.tallies = audits.ledger.tally(convicted, due_records=count_due_records(spec, job))
+            accounts = self._history.list_workers(job.id)
+            audits.tallies = audits.ledger.tally(audits.samples, accounts, due_records=count_due_records(spec, job))

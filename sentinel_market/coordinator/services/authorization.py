@@ -27,11 +27,11 @@ from sentinel_market.protocol.messages import (
     AnswerMessage,
     AuditMessage,
     FindingMessage,
-    LinkMessage,
     Message,
     QuestionMessage,
     ReportMessage,
     RulingMessage,
+    SettlementMessage,
     Signed,
     StepMessage,
     VoteMessage,
@@ -219,7 +219,7 @@ class Authorizer:
             accounts = [message.verifier]
         elif isinstance(message, ReportMessage):
             accounts = [account for account in accounts if account == message.report.reporter]
-        elif isinstance(message, AuditMessage | LinkMessage):
+        elif isinstance(message, AuditMessage):
             accounts = [account for account in accounts if account == message.verifier]
         for account in accounts:
             if await self._is_verifier(AccessToken(signed.signer, account), max_age):
@@ -298,4 +298,7 @@ def _fits_job(message: Message, job: Job) -> bool:
         return message.record.job == job.id
     if isinstance(message, ReportMessage):
         return message.report.job == job.id
+    if isinstance(message, SettlementMessage):
+        # The sample's number is not checked, because the cached job may be older than the sample.
+        return message.settlement.job == job.id and job.terms.round_kind.holds_pay
     return True

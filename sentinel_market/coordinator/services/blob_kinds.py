@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import MalformedError
 _MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
 _GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
-_MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales"})
+_MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales", "merged.clears_momentum"})
 _SAFETENSORS_START: Final = re.compile(rb'.{8}\{"[a-z_]', re.DOTALL)
 """Matches a safetensors file: an 8-byte header size, and then JSON.
 

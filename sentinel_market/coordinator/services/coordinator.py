@@ -69,7 +69,7 @@ class Coordinator:
         self.indexer = Indexer(chain.client, self.database.engine)
         self.history = History(self.database, chain.domain, chain.client.label)
         self.stalls = StallService(self.database, self.history, self.indexer.blocks)
-        self.audits = AuditService(self.database, self.history)
+        self.audits = AuditService(self.database, self.history, chain.client)
 
     async def follow_other_coordinators(self) -> None:
         """Apply other coordinators' writes to the in-memory feeds and statuses, until the task is cancelled."""

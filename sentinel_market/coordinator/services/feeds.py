@@ -25,13 +25,18 @@ from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.coordinator.storage.limits import Party, Role, max_message_bytes
 from sentinel_market.coordinator.storage.recent import RecentCache
-from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, FeedResponse
+from sentinel_market.network.transport.api import FeedResponse
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     AuditMessage,
     Envelope,
+    FindingMessage,
+    Message,
+    ReportMessage,
+    SettlementMessage,
     TensorMessage,
     UpdateMessage,
+    VoteMessage,
     find_topic,
     open_envelope,
 )
@@ -104,6 +109,8 @@ class FeedService:
             # A message that is already in the feed may be posted again, even if its blobs have been deleted since.
             if not await asyncio.to_thread(self._database.messages.exists, signed):
                 raise HTTPException(409, f"the message names the blob {digest}; its author must upload that first")
+        if _is_needed_for_settlement(message):
+            author = Party(Role.JUDGE, author.address)  # A job can use up its verifier's other quota.
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
         keeps_updates = not job.terms.round_kind.merges_updates or (spec is not None and spec.rounds.keep_history)
@@ -204,7 +211,7 @@ class FeedService:
     async def list_reported_jobs(self) -> list[str]:
         """Return the ids of the jobs whose feeds hold a report, with the most recently reported first."""
         if self._reported_jobs is None or not self._database.engine.sees_all_writes:
-            query = asyncio.to_thread(self._database.jobs.list_reported, MAX_REPORTED_JOBS)
+            query = asyncio.to_thread(self._database.jobs.list_reported)
             self._reported_jobs = asyncio.ensure_future(query)
         try:
             return await asyncio.shield(self._reported_jobs)
@@ -228,6 +235,12 @@ class FeedService:
         """Answer all long polls now, so that the server can stop."""
         self._is_stopping = True
         self.wake()
+
+
+def _is_needed_for_settlement(message: Message) -> bool:
+    if isinstance(message, VoteMessage):
+        return message.record.last or message.failure is not None
+    return isinstance(message, SettlementMessage | FindingMessage | ReportMessage)
 
 
 def _count_content_bytes(message: NewMessage) -> int:

@@ -139,15 +139,15 @@ class JobService:
         return JobAccess(job=job, token=token, party=party, state=await self.load_state(job))
 
     def kept_until(self, job: Job) -> int:
-        """Return the block time at which a job's retention ends."""
+        """Return the block time at which a job's retention ends. Its feed and evidence stay while any pay is held."""
         if not job.is_accepted:
             return job.ends_at + KEEP_STEPS_SECONDS  # Until then its submitter can read why it was refused.
-        return job.ends_at + max(KEEP_RESULT_SECONDS, self._chain.slashable_period)
+        return job.retained_from + max(KEEP_RESULT_SECONDS, self._chain.slashable_period)
 
     async def load_state(self, job: Job) -> JobState:
         """Return the state of a job, and store the job if it is new. Raises HTTPException (410) if it is too old."""
         job_id = job.id
-        if job.time >= self.kept_until(job):
+        if job.time >= self.kept_until(job) and job.is_settled:
             raise HTTPException(410, f"job {job.number} ended too long ago, and nothing of it is kept")
         state = self.states.get(job_id)
         # With a shared database, another coordinator may have received the file.
@@ -193,6 +193,7 @@ class JobService:
             is_accepted=access.job.is_accepted,
             num_slots=max(1, num_slots),
             num_takeovers=sum(slot.newest.id.lease - 1 for slot in access.job.slots if slot.newest is not None),
+            num_samples=access.job.payroll.num_samples,
             copied_bytes=copied_bytes,
         )
 

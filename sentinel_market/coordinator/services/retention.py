@@ -11,9 +11,11 @@
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it are kept for those 30 days.
 - A checkpoint that `save_steps` keeps stays as long as the best one, and so does the tokenizer of a pool's job.
+- In a swarm, these periods count from the newest settlement if that is later than the job's end. Held pay has no
+  deadline, so the feed, the statuses and the evidence stay until none is left. All other blobs expire as usual.
 
 All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
-they need no leader. Only `evict_former_worker` deletes to make space.
+they need no leader. Only `evict_former_worker` and `evict_evidence` delete to make space.
 """
 
 from __future__ import annotations
@@ -36,13 +38,15 @@ from sentinel_market.coordinator.services.blob_kinds import (
     list_inputs,
 )
 from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, stage_topic
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, stage_topic
 from sentinel_market.protocol.rounds import is_saved, plan_round
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import MalformedError
 
 log = logging.getLogger(__name__)
@@ -255,10 +259,10 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
         job = await coordinator.chain.get_job(job_id)
         if job is None:
             continue
-        if job.time >= coordinator.jobs.kept_until(job):
+        if job.time >= coordinator.jobs.kept_until(job) and job.is_settled:
             await coordinator.blobs.run_in_thread(coordinator.blobs.store.delete_job, job_id)
             await coordinator.jobs.delete(job_id)
-        elif job.time >= job.ends_at + keep_steps_seconds:
+        elif job.time >= job.retained_from + keep_steps_seconds:
             await coordinator.jobs.load_state(job)
             record = await coordinator.chain.get_newest_record(job)
             last_checkpoint = NO_CHECKPOINT if record is None else record.checkpoint
@@ -267,8 +271,21 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
 
 
 def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str) -> None:
-    """Delete all blobs of a job but its last checkpoint, its best and saved ones, and recent inputs."""
-    digests = set(coordinator.database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
+    """Delete all blobs of a job but its results, its recent inputs, and what its held pay may need."""
+    database = coordinator.database
+    digests = set(database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
+    if job.time < coordinator.jobs.kept_until(job):
+        digests -= _list_results(coordinator, job, last_checkpoint, digests=digests)
+    if not job.is_settled:
+        indexes = database.messages.list_indexes(job.id, ["finding", "report"])
+        digests -= expand_indexes(coordinator, job.id, indexes)
+        digests -= set(database.blobs.list_evidence(job.id))
+        digests.discard(last_checkpoint)  # A repeated last vote names this manifest.
+    _delete_blobs(coordinator, job.id, list(digests))
+
+
+def _list_results(coordinator: Coordinator, job: Job, last_checkpoint: str, *, digests: Iterable[str]) -> set[str]:
+    """Return a job's last checkpoint, its best and saved ones, and recent inputs. `digests` are its stored blobs."""
     kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
@@ -276,9 +293,9 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
     spec = coordinator.jobs.states[job.id].spec
     if spec and spec.tokenizer:
         kept.add(spec.tokenizer.digest)
-    if job.time < job.ends_at + KEEP_DATA_SECONDS:
+    if job.time < job.retained_from + KEEP_DATA_SECONDS:
         kept |= list_inputs(coordinator, job)
-    _delete_blobs(coordinator, job.id, list(digests - kept))
+    return kept
 
 
 def _is_needed_for_rebuild(prefix: bytes) -> bool:
@@ -318,6 +335,40 @@ def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collect
         evictable.append({digest: size for digest, size in sizes.items() if digest not in kept})
     largest = max(evictable, key=lambda sizes: sum(sizes.values()))
     _delete_blobs(coordinator, job.id, list(largest))
+
+
+def evict_evidence(coordinator: Coordinator, access: JobAccess) -> bool:
+    """Delete the oldest false step in a verifier's full quota of evidence, and return whether one could go.
+
+    The step of a pending sample always stays, because the other verifiers could release the pay without it. The step
+    of a report that awaits its ruling goes last.
+    """
+    job = access.job
+    market = coordinator.chain.client.market
+    samples = market.list_samples(market.get_job(job.id))  # The cached job may lack the newest settlements.
+    settled = {sample.number for sample in samples if sample.outcome is not Outcome.PENDING}
+    unruled = {report.evidence for report in coordinator.history.list_unruled_reports(job.id)}
+    false_steps = []
+    pending = set()
+    awaited = set()
+    for _, finding in coordinator.database.progress.list_findings(job.id, limit=None):
+        if finding.recorded is not None:
+            false_steps.append(finding.recorded.tensors)
+            if finding.recorded.sample not in settled:
+                pending.add(finding.recorded.tensors)
+        if finding.evidence is not None:
+            data = coordinator.blobs.store.read_prefix(job.id, finding.evidence, MAX_INDEX_BYTES)
+            with contextlib.suppress(MalformedError):
+                tensors = EvidenceIndex.from_bytes(data).false_step.tensors
+                false_steps.append(tensors)
+                if finding.evidence in unruled:
+                    awaited.add(tensors)
+    payers = coordinator.database.blobs.list_evidence(job.id)
+    for digest in sorted(false_steps, key=lambda digest: digest in awaited):
+        if payers.get(digest) == access.party.address and digest not in pending:
+            _delete_blobs(coordinator, job.id, [digest])
+            return True
+    return False
 
 
 def _delete_blobs(coordinator: Coordinator, job_id: str, digests: Sequence[str]) -> None:

@@ -26,6 +26,7 @@ import {
   strong,
   table,
 } from "./components.js";
+import { payCard } from "./pay.js";
 
 const MIN_DAYS = 7;
 
@@ -40,6 +41,7 @@ export function renderAccount([account]) {
   ];
   const main = [
     earningsCard(account),
+    Object.values(account.pay).some(({ steps }) => steps > 0) && payCard("Pay as a worker", account.pay),
     jobsCard(account),
     account.reservations.length > 0 && reservationsCard(account),
     account.drops.length > 0 && dropsCard(account),
@@ -58,11 +60,12 @@ export function renderAccount([account]) {
         "bad",
         account.is_banned && "This account was slashed, and cannot claim slots. It can withdraw its remaining funds.",
       ),
+      Object.entries(account.late_pay).map(([job, reason]) => notice("warn", [jobLink(job), `. ${reason}`])),
       keyFigures(
-        ["Total earnings", account.earned, "Pay, rewards and fees"],
+        ["Total earnings", account.earned, "Released pay, rewards and fees"],
         ["Withdrawable", account.balance, "Earnings and refunds"],
-        ["Stake", account.stake, `${account.reserved_stake} reserved for slots`],
-        ["Burnt deposits", account.burnt_deposits, "For a faulty step, or a drop before any pay"],
+        ["Stake", account.stake, `${account.reserved_stake} reserved for jobs`],
+        ["Burnt deposits", account.burnt_deposits, "For a faulty step, or a drop before any work"],
       ),
       element(
         "div",
@@ -123,15 +126,20 @@ function unbondingCard(account) {
 }
 
 function reservationsCard(account) {
+  const until = (row) => `Until ${formatTime(row.until)}`;
+  const hint =
+    "A job reserves stake for its slots, for held pay, and for the slashable period after a fault. " +
+    "A drop burns a deposit only for a false or malformed step, or before the first recorded step.";
   return card(
     "Reserved stake",
-    { hint: "The stake is released when the slot ends. A drop burns its deposit only for a false or malformed step, or before its first pay." },
+    { hint },
     table(account.reservations, {
-      key: (slot) => `${slot.job}-${slot.slot}`,
+      key: (row) => row.job,
       columns: [
-        { title: "For", cell: (slot) => [`Slot ${slot.slot} of `, jobLink(slot.job, `job ${slot.job}`)] },
-        { title: "Deposit", isNumber: true, cell: (slot) => slot.deposit },
-        { title: "Amount", isNumber: true, cell: (slot) => strong(slot.amount) },
+        { title: "Job", cell: (row) => strong(jobLink(row.job)) },
+        { title: "Reserved", cell: (row) => (row.until === null ? "While pay is held" : until(row)) },
+        { title: "Deposit", isNumber: true, cell: (row) => row.deposit },
+        { title: "Amount", isNumber: true, cell: (row) => strong(row.amount) },
       ],
     }),
   );
@@ -148,6 +156,7 @@ function jobsCard(account) {
         { title: "Job", cell: (job) => strong(jobLink(job.number)) },
         { title: "Role", cell: (job) => capitalize(job.roles.join(", ")) },
         { title: "Paid steps", isNumber: true, cell: (job) => (job.steps ? formatCount(job.steps) : "–") },
+        { title: "Held", isNumber: true, cell: (job) => job.held ?? "–" },
         { title: "Earned", isNumber: true, cell: (job) => strong(job.earned) },
       ],
     }),

@@ -23,12 +23,11 @@ const auditsTable = (rows, ...moreColumns) =>
 
 /** Return a warning for each of a job's verifiers whose proofs are overdue. */
 export function overdueNotices({ tallies }) {
-  const warn = ({ verifier, overdue, unconfirmed }) =>
+  const warn = ({ verifier, overdue }) =>
     notice("bad", [
       "Verifier ",
       accountLink(verifier),
       ` has ${plural(overdue, "overdue audit")}. Nothing proves that it has replayed those steps.`,
-      unconfirmed > 0 && ` It says that ${formatCount(unconfirmed)} failed, but the chain does not confirm that.`,
     ]);
   return tallies.filter((tally) => tally.overdue > 0).map(warn);
 }

@@ -59,8 +59,8 @@ const rulingCard = (view) =>
 
 const moneyCard = (view) =>
   card(
-    "Settlement",
-    { hint: "A slash takes half of the slot's stake. The signers share a fifth of that, and the rest is burnt." },
+    "Slash",
+    { hint: "A slash takes half of the stake in the job. The signers share a fifth of that, and the rest is burnt." },
     paragraphs(view.rewards, "No stake is slashed without a countersigned report."),
   );
 

@@ -6,8 +6,8 @@ import { capitalize, formatCount, formatDuration } from "./format.js";
 const TONES = {
   good: ["training", "running", "finished", "available", "online"],
   accent: ["funding", "full", "verifier", "owner", "busy", "joining"],
-  warn: ["unaccepted", "waiting", "closing", "vacant", "open", "refused", "undecided"],
-  bad: ["stalled", "slashed", "banned"],
+  warn: ["unaccepted", "waiting", "closing", "settling", "vacant", "open", "refused", "undecided"],
+  bad: ["stalled", "damaged", "failed", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
 

@@ -37,6 +37,7 @@ import {
   useNames,
 } from "./components.js";
 import { emaChart, curveName } from "./ema.js";
+import { payCard, payNotices } from "./pay.js";
 import { isSwarm, swarmCard } from "./swarm.js";
 
 const SHOWN_EVENTS = 8;
@@ -56,8 +57,10 @@ export function renderJob([job], choices) {
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
+  const stepsTitle = isSwarm(job) ? "Recorded steps" : "Paid steps";
   const main = [
     curveCard(job),
+    isSwarm(job) && payCard("Workers' pay", job.pay),
     distanceCard(job, choices),
     isSwarm(job) ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
     talliesCard(job),
@@ -70,9 +73,10 @@ export function renderJob([job], choices) {
     content: [
       pageHead({ trail, title: jobTitle(summary), badges: badge(summary.state), subtitle }),
       notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
+      payNotices(job),
       overdueNotices(job),
       keyFigures(
-        ["Paid steps", formatSteps(summary), [progressBar(summary), describeReplays(job)]],
+        [stepsTitle, formatSteps(summary), [progressBar(summary), describeReplays(job)]],
         curveFigure(job),
         throughputFigure(job),
         timeFigure(job),
@@ -212,7 +216,7 @@ export function workersCard({ grid: [slots], slot_times: times }) {
       { class: `slot ${slot.state}` },
       element("div", { class: "slot-head" }, `Stage ${stage}`, badge(slot.state)),
       slot.worker ? accountLink(slot.worker) : element("span", {}, "No worker"),
-      note(slot.step !== null && `Step ${formatCount(slot.step)} · `, `${slot.price} per step`),
+      slot.step !== null && note(`Step ${formatCount(slot.step)}`),
       slot.worker && slotTime(times[slot.slot]),
     );
   const hint = slots.length > 1 && plural(slots.length, "pipeline stage");
@@ -250,7 +254,7 @@ const throughputCard = (job) =>
   job.throughput.length > 1 &&
   card(
     "Throughput",
-    { hint: "Paid tokens/s in each round" },
+    { hint: "Recorded tokens/s in each round" },
     chart("The throughput by step", {
       height: "low",
       startsAtZero: true,

@@ -126,7 +126,7 @@ function leaderboardCard(market) {
   const worker = (leader) => element("span", { class: "ranked" }, accountLink(leader.account));
   return card(
     "Leaderboard",
-    { hint: "Workers by their pay. Owners choose their own names." },
+    { hint: "Workers by their released pay. Owners choose their own names." },
     table(market.leaderboard, {
       key: (leader) => leader.account,
       whenEmpty: "No step has been paid yet.",
@@ -195,7 +195,7 @@ function risksCard(market) {
       bulletPoint("Submitters trust their verifiers,", "whose signatures release the escrow. Payments are final."),
       bulletPoint(
         "Workers trust the admitted verifiers.",
-        `A report signed by ${signers} slashes half of a slot's stake, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first pay.`,
+        `A report signed by ${signers} slashes half of a worker's stake in a job, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first recorded step.`,
       ),
       bulletPoint("Sampled audits can miss a backdoor.", "Auditing every step rules that out, for twice the compute."),
     ),

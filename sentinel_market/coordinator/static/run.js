@@ -20,6 +20,7 @@ import {
   useNames,
 } from "./components.js";
 import { curveCard, curveFigure, termsCard, timeFigure, workersCard } from "./job.js";
+import { payCard, payNotices } from "./pay.js";
 import { fundingBar, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
 import { isSwarm, swarmCard } from "./swarm.js";
 
@@ -41,7 +42,9 @@ export function renderRun([run, commands]) {
   const main = [
     modelCard(run),
     plan && purposeCard(plan.proposal),
-    hasStarted ? [curveCard(job), paidWorkersCard(run)] : commandsCard(run, commands),
+    hasStarted
+      ? [curveCard(job), isSwarm(job) && payCard("Workers' pay", job.pay), paidWorkersCard(run)]
+      : commandsCard(run, commands),
     !summary.problem && [pricesCard(run), limitsCard(run)],
   ];
   const side = [hasStarted && commandsCard(run, commands), fundingCard(run), plan && recipeCard(plan), termsCard(run)];
@@ -54,7 +57,7 @@ export function renderRun([run, commands]) {
       summary.problem && notice("bad", `This run is not listed. ${toSentence(summary.problem)}`),
       hasHighPrices && notice("bad", "Some prices of this run are far above the network's. See the prices below."),
       notice("warn", [STATE_NOTICES[summary.state], job?.waits_for].filter(Boolean).join(" ")),
-      job && overdueNotices(job),
+      job && [payNotices(job), overdueNotices(job)],
       plan &&
         keyFigures(
           ["Pledged", summary.pledged, [`of ${summary.target}`, fundingBar(summary)]],
@@ -97,7 +100,7 @@ function commandsCard({ summary, min_pledge: minPledge }, commands) {
   const refundHelp = {
     funding: "A backer can take its pledge back until the pool is full.",
     expired: "Each backer withdraws its own pledge.",
-    ended: "Each backer withdraws its share of the unspent budget.",
+    ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
   }[state];
   const items = [
     !problem && state === "funding" && commandItem("Pledge", pledge, `At least ${minPledge}. It asks before it pays.`),
@@ -151,7 +154,7 @@ function pricesCard({ prices, fee_bps: feeBps }) {
     }),
     note(
       `The coordinator gets ${feeBps / 100} % on top of the pay, as in every job. `,
-      "The start fees and the storage fee are paid when the verifiers accept the job.",
+      "The start fees are paid when the verifiers accept the job, and the storage fee as steps are recorded.",
     ),
   );
 }
@@ -159,10 +162,10 @@ function pricesCard({ prices, fee_bps: feeBps }) {
 const paidWorkersCard = ({ workers }) =>
   card(
     "Paid workers",
-    { hint: "The top earners of this run. Owners choose their own names." },
+    { hint: "The top earners of this run, by their released pay. Owners choose their own names." },
     table(workers, {
       key: (worker) => worker.account,
-      whenEmpty: "No step has been paid yet.",
+      whenEmpty: "No pay has been released yet.",
       columns: [
         { title: "Worker", cell: (worker) => element("span", { class: "ranked" }, accountLink(worker.account)) },
         { title: "Steps", isNumber: true, cell: (worker) => formatCount(worker.steps) },
@@ -179,7 +182,7 @@ function modelCard({ summary, job, checkpoint }) {
     { hint: "Any backer can pull the model while the coordinator keeps it, and publish it with its receipt." },
     copyable(`sentinel job pull ${number} run-${summary.number}`, "the command that downloads the model"),
     descriptionList([
-      ["Trained by", [jobLink(number), `, in ${plural(steps, "paid step")}`]],
+      ["Trained by", [jobLink(number), `, in ${plural(steps, "step")}`]],
       ["Last checkpoint", element("code", {}, checkpoint)],
     ]),
     note("Check a published copy against the chain with ", element("code", {}, "sentinel model verify FOLDER"), "."),

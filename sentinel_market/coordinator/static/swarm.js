@@ -8,7 +8,7 @@ const OUTCOMES = {
   merged: "Merged",
   audited: "Merged and audited",
   flagged: "Flagged and merged",
-  left_out: "Paid, but left out of the merge",
+  left_out: "Recorded, but left out of the merge",
   late: "Its replica was late",
   voided: "Another stage was rejected",
   rejected: "Rejected",
@@ -17,33 +17,33 @@ const OUTCOMES = {
 
 export const isSwarm = (job) => job.grid.length > 1;
 
-/** Return a bar for each round, as high as the slot's paid steps. The text alternative has the steps and outcomes. */
+/** Return a bar for each round, as high as the slot's steps. The text alternative has the steps and outcomes. */
 function outcomeStrip(rounds, slot, mostSteps) {
-  const mark = ({ steps, outcomes, paid_steps: paidSteps }) => {
-    const paid = paidSteps[slot] ?? 0;
+  const mark = ({ steps, outcomes, recorded_steps: recordedSteps }) => {
+    const count = recordedSteps[slot] ?? 0;
     const bar = element("span", {
       class: `outcome ${outcomes[slot] ?? ""}`,
-      title: `Up to step ${formatCount(steps)}: ${plural(paid, "step")}. ${OUTCOMES[outcomes[slot]] ?? "No work"}.`,
+      title: `Up to step ${formatCount(steps)}: ${plural(count, "step")}. ${OUTCOMES[outcomes[slot]] ?? "No work"}.`,
     });
-    bar.style.height = `${(100 * paid) / mostSteps}%`;
+    bar.style.height = `${(100 * count) / mostSteps}%`;
     return bar;
   };
   const counts = Object.keys(OUTCOMES).flatMap((name) => {
     const count = rounds.filter(({ outcomes }) => outcomes[slot] === name).length;
     return count ? `${count} ${name.replace("_", " ")}` : [];
   });
-  const steps = rounds.map((round) => round.paid_steps[slot] ?? 0).join(", ");
+  const steps = rounds.map((round) => round.recorded_steps[slot] ?? 0).join(", ");
   const label = `${capitalize(counts.join(", ") || "no work")}. Steps by round: ${steps}`;
   return element("div", { class: "outcomes", role: "img", "aria-label": label }, rounds.map(mark));
 }
 
 export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds, skip_reasons: skipReasons }) {
   const numStages = grid[0].length;
-  const mostSteps = Math.max(1, ...rounds.flatMap((round) => Object.values(round.paid_steps)));
-  const cell = ({ slot, state, worker, price }) =>
+  const mostSteps = Math.max(1, ...rounds.flatMap((round) => Object.values(round.recorded_steps)));
+  const cell = ({ slot, state, worker }) =>
     element(
       "div",
-      { class: `slot ${state}`, title: `Slot ${slot}, stage ${slot % numStages}, at ${price} per step` },
+      { class: `slot ${state}`, title: `Slot ${slot}, stage ${slot % numStages}` },
       element(
         "div",
         { class: "slot-head" },
@@ -52,7 +52,7 @@ export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds, skip_
         state === "waiting" && badge(state),
       ),
       rounds.length > 0 && outcomeStrip(rounds, slot, mostSteps),
-      mostSteps > 1 && element("div", { class: "slot-head" }, plural(rounds.at(-1).paid_steps[slot] ?? 0, "step")),
+      mostSteps > 1 && element("div", { class: "slot-head" }, plural(rounds.at(-1).recorded_steps[slot] ?? 0, "step")),
       worker && slotTime(times[slot]),
     );
   const row = (slots) => element("div", { class: "slots" }, slots.map(cell));

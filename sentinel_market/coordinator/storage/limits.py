@@ -14,10 +14,12 @@ from typing import Final
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.protocol.costs.storage import (
     MESSAGE_BYTES,
+    PLANNED_DROPS,
     PROOF_BYTES,
     StoragePlan,
     Usage,
     count_worker_shares,
+    evidence_bytes,
     max_vote_bytes,
     plan_storage,
 )
@@ -26,7 +28,11 @@ from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 
 _RULING_BYTES: Final = 3072
-_MAX_RULINGS: Final = 1024
+_FINDING_BYTES: Final = 8192 + PROOF_BYTES
+"""Like a proof, a finding about a recorded step holds the worker's message."""
+_SPARE_VERDICTS: Final = 1024
+_VERDICTS_PER_CASE: Final = 8
+"""A verifier's settlements, findings, reports and rulings about one sample or one lease, with room for a new key."""
 _MESSAGES_WITHOUT_JOB_FILE: Final = 100_000
 
 
@@ -37,12 +43,16 @@ class Role(enum.StrEnum):
     - A reader is a former worker, who may only read the feed. Once the job has a report, the network's owner is a
       reader too, and may also read the evidence.
     - A backer of the job's pool reads what the submitter reads, and stores nothing.
+
+    A job's own verifier has three quotas, so that neither cheats nor short rounds can crowd out what else it sends.
+    Its settlements, findings, reports and last votes count as a judge's, and its evidence as a reporter's.
     """
 
     SUBMITTER = "submitter"
     VERIFIER = "verifier"
     WORKER = "worker"
     JUDGE = "judge"
+    REPORTER = "reporter"
     READER = "reader"
     BACKER = "backer"
 
@@ -104,20 +114,25 @@ def compute_storage_limits(
     is_accepted: bool,
     num_slots: int = 1,
     num_takeovers: int = 0,
+    num_samples: int = 0,
     copied_bytes: int = 0,
 ) -> StorageLimits:
     """Return the limits of a party. Half of the operator's cap for a job is for the workers, and half for the others.
+
+    Evidence and verdicts come on top of that cap, because no plan can foresee the number of cheats.
 
     Args:
         spec: The job file. Without it, each party may store as much as a job before its acceptance.
         num_slots: The number of slots that a worker holds with one key. Each has its own share.
         num_takeovers: The job's claims so far, without the first one of each slot.
+        num_samples: The samples that the job has opened so far.
         copied_bytes: The size of a paid checkpoint that is being copied. It may exceed the limits of unaccepted jobs.
     """
     plan = _plan_without_job_file(settings) if spec is None else plan_storage(spec)
     half = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
     role_limit = half
     unaccepted = None
+    max_cases = terms.stages * terms.replicas + num_takeovers + num_samples  # Each lease and each sample may fail.
     if role is Role.WORKER:
         num_shares = count_worker_shares(terms.stages * terms.replicas)
         share = _cap(plan.worker, half, num_shares)
@@ -136,8 +151,11 @@ def compute_storage_limits(
                 job_bytes=settings.max_unaccepted_job_bytes,
                 has_plan=spec is not None,
             )
+    elif role is Role.REPORTER:
+        planned = plan.verifier if spec is None else Usage(evidence_bytes(spec)) * (max_cases + PLANNED_DROPS)
+        limit = _cap(planned, half, 1 + len(terms.verifiers))
     else:
-        limit = Usage(_RULING_BYTES, messages=1) * _MAX_RULINGS
+        limit = Usage(_FINDING_BYTES, messages=1) * (_SPARE_VERDICTS + _VERDICTS_PER_CASE * max_cases)
     return StorageLimits(
         party=limit, role=role_limit, submitter_bytes=settings.max_account_bytes, unaccepted=unaccepted
     )
@@ -149,7 +167,8 @@ def max_message_bytes(kind: str, terms: Terms) -> int:
         return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas))
     if kind == "all_clear":
         return MESSAGE_BYTES + 11 * terms.replicas  # A cursor has up to ten digits, and a comma.
-    return {"audit": PROOF_BYTES, "finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
+    sizes = {"audit": PROOF_BYTES, "finding": _FINDING_BYTES, "ruling": _RULING_BYTES, "settlement": _RULING_BYTES}
+    return sizes.get(kind, MESSAGE_BYTES)
 
 
 def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:

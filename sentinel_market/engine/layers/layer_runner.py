@@ -8,7 +8,8 @@ so a layer runs the same kernels whether or not it is recomputed.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, TypeVar
@@ -53,6 +54,17 @@ class LayerRunner:
         if self.is_compiled and torch.is_grad_enabled():
             return _make_compiled_call()(forward, *args, **kwargs)
         return forward(*args, **kwargs)
+
+    @contextmanager
+    def run_plainly(self) -> Iterator[None]:
+        """Compile and keep no layer in this block, so that it has a verifier's bits, and needs no fallback."""
+        settings = self.kept_layers, self.is_compiled
+        self.kept_layers = 0
+        self.is_compiled = False
+        try:
+            yield
+        finally:
+            self.kept_layers, self.is_compiled = settings
 
     def run_step(self, step: Callable[[], T], *, caller_can_free_memory: bool = False) -> T:
         """Call a training step. If it fails, give up the kept layers or the compiler, and call it again.

@@ -63,6 +63,11 @@ class ParameterSpec(NamedTuple):
         """The index in the flat vector after this parameter and its padding."""
         return self.offset + self.padded_size
 
+    @property
+    def is_dense_matrix(self) -> bool:
+        """Whether it is a matrix of a decoder layer that every token passes through, unlike that of an expert."""
+        return self.is_hidden_matrix and self.layer >= 0 and ".experts." not in self.name
+
     def view(self, flat: Tensor) -> Tensor:
         """Return the view of a flat vector [N] that holds this parameter, in the parameter's shape."""
         return flat[self.offset : self.offset + self.size].view(self.shape)

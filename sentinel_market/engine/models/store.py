@@ -43,6 +43,8 @@ _PUBLIC_FOLDER: Final = "downloaded-without-token"
 
 With `public_only`, only tensors from marked files are used, so a stranger's job cannot read a private model.
 """
+_PINS_FOLDER: Final = "pins"
+"""Each file in this folder has the path of a marker. See `pin_model`."""
 _TENSOR_HEADER_BYTES: Final = 512
 """The values of every stored tensor start here, so that they have the same alignment on all machines."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -178,6 +180,18 @@ def open_model(catalog: Catalog, revision: str = "") -> None:
         os.utime(folder / _REVISION_FILE)
 
 
+def pin_model(digest: str, marker: Path) -> None:
+    """Create the file `marker`, and protect a base model from eviction by any process for as long as it exists.
+
+    Raises:
+        OSError: The store or the marker cannot be written.
+    """
+    marker = marker.resolve()
+    name = blake3(os.fsencode(marker)).hexdigest()
+    write_atomically(marker, digest)
+    write_atomically(store_folder() / digest / _PINS_FOLDER / name, os.fsencode(marker))
+
+
 def store_tensors(
     catalog: Catalog,
     tensors: Collection[TensorHeader],
@@ -270,7 +284,8 @@ def list_downloaded_models() -> list[DownloadedModel]:
 def usable_disk_bytes() -> int:
     """Return the disk bytes available for base models: the free space, plus downloads that can be evicted."""
     store_folder().mkdir(parents=True, exist_ok=True)
-    evictable = sum(download.size for download in list_downloaded_models())
+    downloads = list_downloaded_models()
+    evictable = sum(download.size for download in downloads if not _is_pinned(store_folder() / download.digest))
     return shutil.disk_usage(store_folder()).free + evictable
 
 
@@ -390,14 +405,26 @@ def _write_errors() -> Iterator[None]:
         ) from None
 
 
+def _is_pinned(folder: Path) -> bool:
+    for pin in (folder / _PINS_FOLDER).glob("[!.]*"):
+        with suppress(FileNotFoundError):  # Another process is evicting the model.
+            if Path(os.fsdecode(pin.read_bytes())).is_file():
+                return True
+    return False
+
+
 def _delete_if_unused(folder: Path) -> bool:
     try:
         descriptor = _lock(folder.with_suffix(".use"), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
-    shutil.rmtree(folder, ignore_errors=True)
-    os.close(descriptor)
-    return True
+    try:
+        if _is_pinned(folder):
+            return False
+        shutil.rmtree(folder, ignore_errors=True)
+        return True
+    finally:
+        os.close(descriptor)
 
 
 def _tensor_header(tensor: TensorHeader, checksum: str) -> bytes:

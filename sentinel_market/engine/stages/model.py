@@ -40,6 +40,7 @@ from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.completions import Completions, LiveEpisodes
+from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.precision import autocast
 
@@ -283,6 +284,14 @@ class StageModel(nn.Module, Stage):
                 with autocast(self.device, config.precision):
                     losses = self._compute_result(self._prepare(microbatch, None)[0], config)
                 torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
+
+    def count_gradient_rows(self, config: TrainingConfig) -> int:  # noqa: ARG002
+        num_rows = 0
+        for spec, parameter in self._trained.items():
+            if spec.is_dense_matrix and parameter.grad is not None:
+                num_rows += count_distinct_rows(parameter.grad)
+        self._clear_passes()
+        return num_rows
 
     def pause_local_steps(self) -> None:
         self._paused_optimizer = self._inner_optimizer

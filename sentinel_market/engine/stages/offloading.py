@@ -136,5 +136,17 @@ class OffloadedStage(StreamedStage):
                     for state in passes:
                         self._backward_layer(index, state, config)
 
+    def count_gradient_rows(self, config: TrainingConfig) -> int:
+        passes = self._kept
+        self._clear_passes()  # This frees the head's gradient.
+        num_rows = 0
+        with closing(self._stream(self._own_layers[::-1], passes)) as layers:
+            for index in layers:
+                with self._arithmetic():
+                    for state in passes:
+                        self._backward_layer(index, state, config)
+                num_rows += super().count_gradient_rows(config)
+        return num_rows
+
     def accumulated_gradient(self) -> Tensor:
         raise NotImplementedError("a stage that streams its trained layers has no whole gradient")

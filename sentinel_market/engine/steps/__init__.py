@@ -5,7 +5,7 @@
 2. `checkpoint.apply_gradient` takes an AdamW step with that gradient.
 
 In a swarm, each replica makes the first call, and `merge` applies the mean of their updates. After local steps, an
-update is a pseudo-gradient, which `merge` checks with `loss_check` and applies with the outer optimizer.
+update is a pseudo-gradient, which `merge` checks (`loss_check`, `row_check`) and applies with the outer optimizer.
 
 `inputs` turns a spec into the arguments of these calls. `pipeline` has the schedule in which stages exchange tensors.
 `payloads` serializes the outputs of a step, and `metrics` computes its logged values.

@@ -11,7 +11,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from itertools import accumulate
 from typing import Final
 
@@ -23,6 +24,7 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
+from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage, StageLayout
 from sentinel_market.engine.values.arrays import as_array, make_vector, map_chunks
 from sentinel_market.engine.values.batches import Batch
@@ -77,11 +79,13 @@ class Merge:
     Attributes:
         update: The merged update, with which `apply_merged` gives `state`.
         left_out: The indices of the contributions that count as zero. The first has raised the loss most.
+        clears_momentum: Whether the outer momentum has failed the loss check. `apply_merged` needs this too.
     """
 
     update: QuantizedGradient
     state: Checkpoint
     left_out: Sequence[int] = ()
+    clears_momentum: bool = False
 
 
 def merge_round(
@@ -92,15 +96,18 @@ def merge_round(
     config: TrainingConfig,
     steps: range,
     common_rows: Sequences | None,
+    start_rows: int = 0,
 ) -> Merge:
     """Merge a stage's updates, in the order of their replicas, and take the optimizer step.
 
-    With local steps, this evaluates the model twice for the loss check. If the loss has risen, `_find_harmful` leaves
-    out updates. With R updates, that takes about 2 log2(R) more evaluations if one is harmful, and never over 2 R.
+    With local steps, the loss check evaluates the model twice, and runs the row check once. If the merge fails it,
+    and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
+    updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and never over 2 R.
 
     Args:
         steps: As in `apply_merged`.
         common_rows: `Corpus.train`, the training rows that every machine has. With None, the loss is not checked.
+        start_rows: `measure_gradient_rows` of the run's first weights. With 0, the rows are not checked.
 
     Raises:
         NonFiniteError: The mean or the state overflows.
@@ -114,25 +121,42 @@ def merge_round(
     # A worker cannot fit a false update to the drawn rows, because changing the update changes the seed.
     seed = digest_tensors(update.to_tensors())
     own_rows = _list_row_readers(contributions)
-    measure = make_loss_check(model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config)
+    measure_rise = make_loss_check(
+        model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config
+    )
+
+    def measure(weights: Tensor) -> float:
+        """Return the rise of the loss, or Inf if only the row check fails."""
+        rise = measure_rise(weights)
+        if rise < LOSS_FENCE and start_rows:
+            num_rows = measure_gradient_rows([model], [weights], common_rows, config=config)
+            if has_lost_rows(num_rows, start_rows):
+                return math.inf
+        return rise
+
     if measure(state.weights) < LOSS_FENCE:
         return Merge(update, state)
     del state, update  # The search below needs their memory.
 
-    def merge_only(kept: Collection[int]) -> Merge:
+    def merge_only(kept: frozenset[int], *, clears_momentum: bool) -> Merge:
         update = merge_updates(contributions, config, model.size, kept=kept)
-        state = apply_merged(model, checkpoint, update, config=config, steps=steps)
-        return Merge(update, state)
+        state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
+        return Merge(update, state, clears_momentum=clears_momentum)
 
-    def measure_rise(kept: Collection[int]) -> float:
-        weights = merge_only(kept).state.weights
+    @cache
+    def measure_only(kept: frozenset[int], *, clears_momentum: bool) -> float:
+        weights = merge_only(kept, clears_momentum=clears_momentum).state.weights
         return measure(weights)
 
     order = _shuffle_indices(len(contributions), seed)
-    left_out = _find_harmful(order, measure_rise)
-    harmless = set(order) - set(left_out)
-    merge = merge_only(harmless)
-    return Merge(merge.update, merge.state, left_out)
+    all_updates = frozenset(order)
+    # The momentum moves the weights even without any update, so leaving out updates cannot stop its harm.
+    clears_momentum = measure_only(frozenset(), clears_momentum=False) >= LOSS_FENCE
+    if clears_momentum and measure_only(all_updates, clears_momentum=True) < LOSS_FENCE:
+        return merge_only(all_updates, clears_momentum=True)
+    left_out = _find_harmful(order, partial(measure_only, clears_momentum=clears_momentum))
+    merge = merge_only(all_updates.difference(left_out), clears_momentum=clears_momentum)
+    return replace(merge, left_out=left_out)
 
 
 def _list_row_readers(contributions: Sequence[Contribution]) -> list[tuple[int, ReadRow]]:
@@ -153,27 +177,21 @@ def _find_harmful(order: Sequence[int], measure: Callable[[frozenset[int]], floa
     """Find the harmful updates by halving, and return `Merge.left_out`.
 
     As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if adding them
-    lowers the loss, or leaves its rise below the fence. They are tried in subsets, and a failed subset is split in two.
+    leaves the rise of the loss below the fence. They are tried in subsets, and a failed subset is split in two.
 
     Args:
-        measure: Returns the rise of the loss if only these updates are merged.
+        measure: Returns the rise of the loss if only these updates are merged. It should cache its results.
     """
     kept: frozenset[int] = frozenset()
-    rises = {kept: measure(kept)}  # The momentum moves the weights even without any update.
     harms = {}
     subsets = _halve(order)
     while subsets:
         subset = subsets.pop()
         candidate = kept.union(subset)
-        # If one half of a failed subset is kept, adding the other half gives a merge that was measured already.
-        if candidate not in rises:
-            rises[candidate] = measure(candidate)
-        rise = rises[kept]
-        new_rise = rises[candidate]
-        if new_rise < max(LOSS_FENCE, rise):
+        if measure(candidate) < LOSS_FENCE:
             kept = candidate
         elif len(subset) == 1:
-            harms[subset[0]] = new_rise - rise
+            harms[subset[0]] = measure(candidate) - measure(kept)
         else:
             subsets += _halve(subset)
     return sorted(harms, key=lambda index: -harms[index])
@@ -251,12 +269,14 @@ def apply_merged(
     *,
     config: TrainingConfig,
     steps: range,
+    clears_momentum: bool = False,
     in_place: bool = False,
 ) -> Checkpoint:
     """Return the state after a round. Without a swarm, `merged` is the gradient of a single step.
 
     Args:
         steps: The steps that the round covers, counted over all replicas.
+        clears_momentum: Whether the outer optimizer starts this step from zero momentum.
         in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
             With local steps it never does, because a large state is memory-mapped and read-only.
 
@@ -265,14 +285,14 @@ def apply_merged(
     """
     if not config.has_local_steps:
         return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
-    return _step_outer_optimizer(checkpoint, merged, config=config, steps=steps)
+    return _step_outer_optimizer(checkpoint, merged, config=config, steps=steps, clears_momentum=clears_momentum)
 
 
 def _step_outer_optimizer(
-    checkpoint: Checkpoint, merged: QuantizedGradient, *, config: TrainingConfig, steps: range
+    checkpoint: Checkpoint, merged: QuantizedGradient, *, config: TrainingConfig, steps: range, clears_momentum: bool
 ) -> Checkpoint:
     """Return the state after one step of SGD with a learning rate of 1, and usually with Nesterov momentum."""
-    clears_momentum = config.clears_momentum and steps.start == 0
+    clears_momentum |= config.clears_momentum and steps.start == 0
     # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
     # A run of one round then gives the plain mean of the replicas.
     looks_ahead = steps.stop < config.steps

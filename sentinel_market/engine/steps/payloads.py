@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import fields, replace
 
+import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import boundary_bytes
@@ -27,6 +28,7 @@ from sentinel_market.utils.mapped import Blob
 # The most tensors in a tensor message: an activation or an input gradient, and the losses.
 _MAX_OUTPUT_TENSORS = 2
 _STEP_LOSSES = "losses.steps"
+_CLEARS_MOMENTUM = "clears_momentum"
 
 
 def encode_update(update: Update) -> Blob:
@@ -70,18 +72,22 @@ def decode_gradient(data: Blob, model: StageLayout, config: TrainingConfig) -> Q
     return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
 
 
-def encode_merged(merged: QuantizedGradient) -> Blob:
-    """Return the blob of a swarm's merged update.
+def encode_merged(merged: QuantizedGradient, *, clears_momentum: bool = False) -> Blob:
+    """Return the blob of a swarm's merged update. With `Merge.clears_momentum`, it has one more tensor as a marker.
 
     The tensor names have a prefix, so that the blob differs from a worker's update even if only one worker delivered.
     """
-    return save_tensors(with_prefix("merged", merged.to_tensors()))
+    tensors = merged.to_tensors()
+    if clears_momentum:
+        tensors[_CLEARS_MOMENTUM] = torch.ones(1)
+    return save_tensors(with_prefix("merged", tensors))
 
 
-def decode_merged(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
-    """Read an untrusted merged update. Raises MalformedError."""
+def decode_merged(data: Blob, model: StageLayout, config: TrainingConfig) -> tuple[QuantizedGradient, bool]:
+    """Read an untrusted merged update, and whether it clears the outer momentum. Raises MalformedError."""
     tensors = pop_prefixed("merged", _load_update(data, model, merged_config(config)))
-    return QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.merged_bits)
+    clears_momentum = tensors.pop(_CLEARS_MOMENTUM, None) is not None
+    return QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.merged_bits), clears_momentum
 
 
 def merged_config(config: TrainingConfig) -> TrainingConfig:

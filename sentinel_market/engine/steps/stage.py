@@ -212,6 +212,14 @@ class Stage(StageLayout, ABC):
         """
 
     @abstractmethod
+    def count_gradient_rows(self, config: TrainingConfig) -> int:
+        """Return the sum of `count_distinct_rows` over the accumulated gradients of the dense matrices.
+
+        This frees the gradient. The stage must be on one device. A stage that streams trained layers runs most of its
+        backward pass only now, and holds the gradient of one layer at a time.
+        """
+
+    @abstractmethod
     def pause_local_steps(self) -> None:
         """Free the stage for other computations, right after a local step. This replaces any earlier pause.
 

@@ -9,6 +9,7 @@ Start reading at `client.py`. A `ChainClient` has one object for each contract: 
 These modules combine several calls of a `ChainClient`:
 
 - `staking.py` adds, unbonds and withdraws an account's stake and pay.
+- `leftovers.py` finds the held and frozen pay that the network's owner can decide.
 - `submitter.py` finds, closes and refunds jobs for the submitter, the account that posts a job and pays for it.
 
 `plan.py` collects the transactions of one command, to announce them or to show them in a dry run.

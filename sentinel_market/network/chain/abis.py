@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from importlib import resources
@@ -28,10 +28,16 @@ AbiEntry = Any
 
 @dataclass(frozen=True)
 class Artifact:
-    """A compiled contract. The bytecode is empty if another contract deploys it."""
+    """A compiled contract or library.
+
+    Attributes:
+        bytecode: In hex. It is empty if another contract deploys this one.
+        libraries: The placeholder in the bytecode for the address of each linked library, by the library's name.
+    """
 
     abi: list[AbiEntry]
-    bytecode: bytes
+    bytecode: str
+    libraries: Mapping[str, str]
 
     def list_entries(self, kind: str) -> list[AbiEntry]:
         """Return the entries of one kind: function, event, error or constructor."""
@@ -40,9 +46,9 @@ class Artifact:
 
 @cache
 def load_artifact(name: str) -> Artifact:
-    """Read one of `CONTRACTS` from the package."""
+    """Read one of `CONTRACTS`, or one of their libraries, from the package."""
     content = json.loads((resources.files("sentinel_market.network.chain") / "abi" / f"{name}.json").read_bytes())
-    return Artifact(content["abi"], bytes(HexBytes(content["bytecode"])))
+    return Artifact(content["abi"], content["bytecode"], content.get("libraries", {}))
 
 
 @lru_cache(maxsize=32)
@@ -82,12 +88,22 @@ def encode_call(call: ContractFunction) -> HexBytes:
     return HexBytes(selector + _encode_arguments(call.abi, call.args))
 
 
-def encode_creation(name: str, args: Sequence[Any]) -> bytes:
-    """Return the data of the transaction that deploys a contract. Raises ConfigError as `require_in_range` does."""
+def encode_creation(name: str, args: Sequence[Any], libraries: Mapping[str, str] | None = None) -> bytes:
+    """Return the data of the transaction that deploys a contract. Raises ConfigError as `require_in_range` does.
+
+    Args:
+        libraries: The address of each of `Artifact.libraries`.
+    """
     artifact = load_artifact(name)
+    bytecode = artifact.bytecode
+    for library, address in (libraries or {}).items():
+        bytecode = bytecode.replace(artifact.libraries[library], address.removeprefix("0x"))
+    code = bytes(HexBytes(bytecode))
+    if not args:
+        return code
     (constructor,) = artifact.list_entries("constructor")
     require_in_range(constructor, *args)
-    return artifact.bytecode + _encode_arguments(constructor, args)
+    return code + _encode_arguments(constructor, args)
 
 
 def decode_result(call: ContractFunction, data: bytes) -> Any:

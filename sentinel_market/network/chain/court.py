@@ -22,7 +22,7 @@ class Court(ContractClient):
         self._domain = domain
 
     def slash(self, report: Report, signature: bytes, countersignatures: Mapping[str, bytes]) -> TransactionReceipt:
-        """Slash and ban the accused worker, and reward the signers.
+        """Slash and ban the accused worker, return its held and frozen pay in that job, and reward the signers.
 
         Args:
             signature: The reporter's signature of the report's digest.

@@ -1,6 +1,7 @@
 """Deploy the contracts on an EVM chain.
 
-The Court creates the registry, the vault and the market in one transaction. The pools and a test token take one each.
+The Court creates the registry, the vault and the market in one transaction. Each of the market's libraries, the
+pools and a test token take one more.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from sentinel_market.utils.errors import ChainMismatchError, ConfigError
 
 ACCEPTANCE_SECONDS: Final = 600
 MIN_HOLD_SECONDS: Final = 120
-MAX_JOB_SLOTS: Final = 512
-"""The most slots of a job. `Market.getJob` takes 30,000 gas per slot, and a transaction has at most 2^24 gas."""
+MAX_JOB_SLOTS: Final = 256
+"""The most slots of a job. A record with work for all of them must fit the 2^24 gas of a transaction."""
 _CANCUN_PROBE: Final = bytes.fromhex("5f5f5d5f5f5f5e00")
 """This code runs TSTORE and MCOPY. The contracts need them, and older chains lack them."""
 _BLOCK_NUMBER_PROBE: Final = bytes.fromhex("435f5260205ff3")
@@ -147,7 +148,12 @@ def deploy_contracts(
         ).contract_address
         assert token is not None
     config = _build_config(parameters, token)
-    receipt = transactor.deploy("Court", config, intent="deploy the contracts")
+    libraries = {}
+    for name in load_artifact("Court").libraries:
+        address = transactor.deploy(name, intent=f"deploy the library {name}").contract_address
+        assert address is not None
+        libraries[name] = address
+    receipt = transactor.deploy("Court", config, intent="deploy the contracts", libraries=libraries)
     assert receipt.contract_address is not None
 
     court = load_contract("Court", receipt.contract_address).functions

@@ -13,19 +13,26 @@ from eth_utils.abi import function_abi_to_4byte_selector
 
 from sentinel_market.network.chain.abis import bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
-from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.network.chain.reader import PAGE_SIZE, ChainReader
 from sentinel_market.network.chain.rpc import ReorganizationError
-from sentinel_market.network.chain.structs import decode_job, decode_lease, decode_record, encode_terms
+from sentinel_market.network.chain.structs import (
+    decode_job,
+    decode_lease,
+    decode_position,
+    decode_record,
+    decode_sample,
+    encode_terms,
+)
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
-from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
+from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Settlement, Terms
+from sentinel_market.protocol.settlement import Position, Sample
 from sentinel_market.protocol.waits import MAX_RECORD_TIMES
 from sentinel_market.utils.errors import TransactionRejectedError
 
 
 class _FetchedRecord(NamedTuple):
     record: RoundRecord
-    block_hash: str
     parent_block: int
 
 
@@ -70,11 +77,11 @@ class Market(ContractClient):
         return int(self._reader.call(self.functions.jobCount()))
 
     def list_jobs(self, *, block: int | None = None) -> list[str]:
-        """Return the ids of the jobs that are not refunded, in no fixed order."""
+        """Return the ids of the jobs that await their final refund, in no fixed order."""
         return [job_id.hex() for job_id in self._reader.call_paged(self.functions.listJobs, block=block)]
 
     def iter_jobs(self, *, block: int | None = None) -> Iterator[Job]:
-        """Yield the jobs that are not refunded, in no fixed order. Each takes one request."""
+        """Yield the jobs that await their final refund, in no fixed order. Each takes one request."""
         for job_id in self.list_jobs(block=block):
             yield self.get_job(job_id, block=block)
 
@@ -84,9 +91,36 @@ class Market(ContractClient):
         return decode_lease(self._reader.call(call, block=block))
 
     def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
-        """Return the leases that an account holds now, in all jobs. Each lease reserves some of its stake."""
+        """Return the leases that an account holds now, in all jobs."""
         structs = self._reader.call(self.functions.listHeldLeases(account), block=block)
         return [decode_lease(struct) for struct in structs]
+
+    def get_position(self, job_id: str, account: str, *, block: int | None = None) -> Position:
+        """Return an account's pay and reserved stake in a job. All numbers are zero if it has never held a slot."""
+        call = self.functions.getPosition(bytes.fromhex(job_id), account)
+        return decode_position(self._reader.call(call, block=block))
+
+    def list_positions(self, account: str, *, block: int | None = None) -> list[Position]:
+        """Return an account's positions in the jobs that reserve some of its stake now, in no fixed order."""
+        structs = self._reader.call(self.functions.listPositions(account), block=block)
+        return [decode_position(struct) for struct in structs]
+
+    def list_samples(self, job: Job, first: int = 1) -> list[Sample]:
+        """Return a swarm's samples from the number `first` on, as they are in the block at which `job` was read.
+
+        Raises:
+            ReorganizationError: That block no longer has the samples that `job` counts.
+        """
+        samples: list[Sample] = []
+        end = job.payroll.num_samples + 1
+        for start in range(first, end, PAGE_SIZE):
+            numbers = list(range(start, min(start + PAGE_SIZE, end)))
+            call = self.functions.listSamples(bytes.fromhex(job.id), start, len(numbers))
+            page = [decode_sample(struct) for struct in self._reader.call(call, block=job.block)]
+            if [sample.number for sample in page] != numbers:
+                raise ReorganizationError(f"the chain was reorganized: block {job.block} has other samples now")
+            samples += page
+        return samples
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         """Return the job's newest record, or None if it has no record yet. A repeated call needs no request."""
@@ -101,15 +135,11 @@ class Market(ContractClient):
 
     def iter_records(self, job: Job, after: str = "") -> Iterator[RoundRecord]:
         """Yield the records of `list_records` lazily, newest first."""
-        return (record for record, _ in self.iter_record_blocks(job, after))
-
-    def iter_record_blocks(self, job: Job, after: str = "") -> Iterator[tuple[RoundRecord, str]]:
-        """Like `iter_records`, but yield each record with the hash of its block, in lower-case hex after "0x"."""
         digest = job.newest_record
         block = job.newest_record_block
         while digest not in (job.id, after):
-            record, block_hash, block = self._fetch_record(job, digest, block)
-            yield record, block_hash
+            record, block = self._fetch_record(job, digest, block)
+            yield record
             digest = record.parent
 
     def list_record_times(self, job: Job) -> list[int]:
@@ -121,7 +151,7 @@ class Market(ContractClient):
         digest = job.newest_record
         blocks = [job.newest_record_block]
         while digest != job.id and len(blocks) < MAX_RECORD_TIMES:
-            record, _, parent_block = self._fetch_record(job, digest, blocks[-1])
+            record, parent_block = self._fetch_record(job, digest, blocks[-1])
             if record.parent == job.id or any(work.steps for work in record.work):
                 break
             digest = record.parent
@@ -129,7 +159,7 @@ class Market(ContractClient):
         return [self._reader.block_time(block) for block in reversed(blocks)]
 
     def compute_budget(self, terms: Terms) -> int:
-        """Return the cost of all steps at the highest price, with all fees."""
+        """Return the cost of all steps, with all fees."""
         call = bind_in_range(self.functions.budgetOf, encode_terms(terms))
         return int(self._reader.call(call))
 
@@ -160,7 +190,10 @@ class Market(ContractClient):
         return self._transactor.send(self.functions.closeJob(bytes.fromhex(job_id)), intent="close the job")
 
     def refund_job(self, job_id: str) -> TransactionReceipt:
-        """Credit the unspent budget of an ended job to its submitter."""
+        """Credit an ended job's submitter with all of the budget that held and frozen pay cannot claim.
+
+        The call can be repeated until no such pay is left. After that final refund, it reverts with AlreadyRefunded.
+        """
         return self._transactor.send(self.functions.refundJob(bytes.fromhex(job_id)), intent="refund the job")
 
     def claim_slot(self, job_id: str, slot: int, account: str) -> LeaseId:
@@ -175,7 +208,7 @@ class Market(ContractClient):
         return self._transactor.send(call, intent=f"leave slot {lease.slot}")
 
     def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> TransactionReceipt:
-        """Append a round record to its job, which pays the workers, the verifiers and the coordinator.
+        """Append a round record to its job. It pays a single replica at once, and holds the pay of a swarm.
 
         Args:
             signatures: One for each verifier, in the order of the job's terms. A missing signature is `b""`.
@@ -183,8 +216,26 @@ class Market(ContractClient):
         call = self.functions.closeRound(record.to_struct(), list(signatures))
         return self._transactor.send(call, intent="close the round")
 
+    def settle(self, settlement: Settlement, signatures: Sequence[bytes]) -> TransactionReceipt:
+        """Release, freeze or burn the pay of a closed sample, and pay the verifiers. This has no deadline.
+
+        Args:
+            signatures: As in `close_round`.
+        """
+        call = self.functions.settle(settlement.to_struct(), list(signatures))
+        return self._transactor.send(call, intent=f"settle sample {settlement.sample}")
+
+    def resolve_sample(self, job_id: str, number: int, *, release: bool) -> TransactionReceipt:
+        """Release a sample's held or frozen pay to its worker, or return it to the submitter, as the network's owner.
+
+        This reverts until `Deployment.slashable_period` after the job's end.
+        """
+        call = bind_in_range(self.functions.resolveSample, bytes.fromhex(job_id), number, release)
+        verb = "release" if release else "return"
+        return self._transactor.send(call, intent=f"{verb} the pay of sample {number}")
+
     def _fetch_record(self, job: Job, digest: str, block: int) -> _FetchedRecord:
-        """Return a record, its block's hash, and its parent's block. The record's digest is recomputed, as a check."""
+        """Return a record and its parent's block. The record's digest is recomputed, as a check."""
         cached = self._newest
         if cached is not None and cached.digest == digest and cached.block == block:
             return cached.fetched
@@ -200,7 +251,7 @@ class Market(ContractClient):
         for event in events:
             record = decode_record(event.args["record"])
             if event.args["digest"].hex() == digest == self._domain.record_digest(record):
-                return _FetchedRecord(record, event.block_hash, event.args["parentBlock"])
+                return _FetchedRecord(record, event.args["parentBlock"])
         error = self._reader.provider.reject_answer(f"it lacks the record {digest[:16]} in block {block}")
         # If the same block now shows another newest record, `job` is stale, and trying again cannot help.
         current = self.get_job(job.id, block=job.block)

@@ -111,7 +111,10 @@ class Pools(ContractClient):
         self._transactor.send(self.functions.checkStall(number), intent=f"check pool {number} for a stall")
 
     def refund(self, number: int) -> int:
-        """Take back the sender's pledge, or its share of the unspent budget. Return the amount."""
+        """Take back the sender's pledge, or its share of the unspent budget. Return the amount.
+
+        While the job has held or frozen pay, a later call collects the share of what was returned in between.
+        """
         receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
         # The refund includes any pledge whose command was interrupted. Close those in the journal, or a new pledge of
         # the same amount would be taken for a repetition, and not be sent.

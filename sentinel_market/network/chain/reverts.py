@@ -62,6 +62,8 @@ SENTENCES: Final[Mapping[str, str]] = {
     "WorkerNotAllowed": "{worker} is not on the job's list of allowed workers",
     "WorkerIsBanned": "{worker} was slashed and is banned, so it can claim no slot",
     "TooManySlots": "an account can hold at most {most} slots at a time; wait for one to end, or use another account",
+    "TooManyJobs": "at most {most} jobs can reserve an account's stake at a time; `sentinel status` shows when it is "
+    "free again",
     "UnknownLease": "slot {slot} of the job has no lease {lease}",
     "LeaseHasEnded": "the worker's time in the slot ended at {endedAt:time}",
     "TooEarlyToLeave": "a slot must be held until {until:time}; leave it after that",
@@ -71,6 +73,13 @@ SENTENCES: Final[Mapping[str, str]] = {
     "WrongSignatureCount": "{given} signatures are given, but each of the {expected} verifiers needs an entry",
     "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "
     "admitted verifier, by its account or its registered hot key",
+    # Held pay.
+    "UnknownSample": "the job has no sample {number}; samples count from 1",
+    "SampleIsOpen": "sample {number} is still open; it can be settled once a record or the job's end has closed it",
+    "AlreadySettled": "the sample is already settled",
+    "WrongSettlement": "the settlement has an invalid outcome, or names another worker or other steps than its sample",
+    "NotOwner": "only the network's owner {owner} can do that",
+    "TooEarlyToResolve": "only the job's verifiers can decide this pay until {until:time}; try again after that",
     # Pools.
     "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list --pools`",
     "PoolIsClosed": "the pool was closed at {closedAt:time}",
@@ -81,14 +90,15 @@ SENTENCES: Final[Mapping[str, str]] = {
     "PoolIsSpent": "the pool has paid for a job already; fund the next stage with `sentinel job continue --crowdfund`",
     "PostingIsOver": "the time for that ended at {since:time}, and the backers get their pledges back",
     "NoteIsRecent": "the job's steps were noted less than three days ago; try again after {until:time}",
-    "NothingToRefund": "the account has no pledge there, or has had its refund; name another with --key",
+    "NothingToRefund": "the account has no pledge there, or has had all that can be refunded so far; name "
+    "another with --key",
     "PledgesAwaitPosting": "the pool is full, and its job may be posted until {until:time}; try again after that",
     # Slashes and the deployment.
     "WrongCountersignerCount": "the report has {given} countersignatures, and this network takes exactly {expected}",
     "ReporterCannotCountersign": "{reporter} has made the report, so another verifier must countersign it",
     "NotVerifierOfJob": "{reporter} is not a verifier of the job, so it cannot report",
     "WrongKey": "the report accuses a key other than the lease's, {key}",
-    "AlreadySlashed": "this lease is already slashed",
+    "AlreadySlashed": "the account is already slashed in this job",
     "NoLongerSlashable": "the slashable period of this worker ended at {since:time}",
     "BadConfig": "the contracts refuse the value of {field}; see `sentinel network up --help`",
 }

@@ -14,10 +14,11 @@ from pydantic.alias_generators import to_camel
 
 from sentinel_market.protocol.market import Job, Lease, LeaseId, Report, RoundRecord, Slash, Slot, Terms, Work
 from sentinel_market.protocol.pool import Pool
+from sentinel_market.protocol.settlement import Outcome, Payroll, Position, Sample, StepTotals
 from sentinel_market.utils.errors import ChainUnavailableError
 
 Struct = dict[str, Any]
-T = TypeVar("T", bound=Job | Lease | Pool | Report | RoundRecord | Slash | Terms | Work)
+T = TypeVar("T", bound=Job | Lease | Payroll | Pool | Position | Report | RoundRecord | Sample | Slash | Terms | Work)
 
 _member_name = cache(to_camel)
 
@@ -38,7 +39,7 @@ def decode_record(struct: Struct) -> RoundRecord:
 
 
 def decode_lease(struct: Struct) -> Lease:
-    """Decode the struct `Market.Lease`."""
+    """Decode the struct `Lease`."""
     return _decode(Lease, struct, id=LeaseId(**struct["id"]))
 
 
@@ -48,7 +49,21 @@ def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
     if not result["slots"] or len(result["slots"]) != terms.stages * terms.replicas:
         raise ChainUnavailableError("the RPC node describes a job whose slots do not fit its terms")
     slots = tuple(_decode_slot(slot) for slot in result["slots"])
-    return _decode(Job, result["job"], id=job_id, terms=terms, slots=slots, block=block, time=time)
+    struct = result["job"]
+    payroll = _decode(Payroll, struct["payroll"], steps=StepTotals(**struct["payroll"]["steps"]))
+    return _decode(Job, struct, id=job_id, terms=terms, slots=slots, payroll=payroll, block=block, time=time)
+
+
+def decode_sample(struct: Struct) -> Sample:
+    """Decode the struct `Sample`."""
+    if struct["outcome"] > max(Outcome):
+        raise ChainUnavailableError(f"the RPC node describes a sample with the unknown outcome {struct['outcome']}")
+    return _decode(Sample, struct, outcome=Outcome(struct["outcome"]))
+
+
+def decode_position(struct: Struct) -> Position:
+    """Decode the struct `Position`."""
+    return _decode(Position, struct, steps=StepTotals(**struct["steps"]))
 
 
 def decode_pool(result: Struct, *, number: int, job: Job | None, time: int) -> Pool:
@@ -77,4 +92,4 @@ def _decode(cls: type[T], struct: Mapping[str, Any], **values: Any) -> T:
 def _decode_slot(struct: Struct) -> Slot:
     was_claimed = struct["newest"]["id"]["lease"] > 0
     newest = decode_lease(struct["newest"]) if was_claimed else None
-    return Slot(vacant=struct["vacant"], price=struct["price"], newest=newest)
+    return Slot(vacant=struct["vacant"], newest=newest)

@@ -1,7 +1,7 @@
 """Find, close and refund a submitter's jobs.
 
 A closed job takes no new workers, but accepts round records for a grace period. After that, the remaining escrow can be
-refunded.
+refunded, except for what held or frozen pay may still claim.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def find_funded_jobs(chain: ChainClient, submitter: str) -> Iterator[Job]:
 def get_job_state(job: Job) -> JobState:
     """Return a job's lifecycle state.
 
-    A job is `done` when all steps are paid. Before that, an open job is `running` if it has a worker, and
+    A job is `done` when all steps are recorded. Before that, an open job is `running` if it has a worker, and
     `waiting` otherwise. A closed job is `closing` in its grace period, and `ended` after it.
     """
     if job.recorded_steps == job.terms.steps:

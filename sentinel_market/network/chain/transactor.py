@@ -147,9 +147,11 @@ class Transactor:
         call = _Call(target=function.address, data=bytes(encode_call(function)), intent=intent)
         return self._transact(call, once=once)
 
-    def deploy(self, contract: str, *args: Any, intent: str) -> TransactionReceipt:
-        """Deploy a contract. Repeating an interrupted call does not deploy a second copy."""
-        call = _Call(target="", data=encode_creation(contract, args), intent=intent)
+    def deploy(
+        self, contract: str, *args: Any, intent: str, libraries: dict[str, str] | None = None
+    ) -> TransactionReceipt:
+        """Deploy a contract with `encode_creation`. Repeating an interrupted call does not deploy a second copy."""
+        call = _Call(target="", data=encode_creation(contract, args, libraries), intent=intent)
         return self._transact(call, once=True)
 
     def send_coin(self, recipient: str, wei: int) -> TransactionReceipt:

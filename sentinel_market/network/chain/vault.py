@@ -26,7 +26,7 @@ class Account:
     Attributes:
         balance: Pay and refunds. It can be withdrawn at any time.
         stake: All bonded stake.
-        reserved_stake: The part that the account's slots reserve now. After a loss it can exceed `stake`.
+        reserved_stake: The part that jobs reserve now, for slots or held pay. After a loss it can exceed `stake`.
         unbonding: Unbonding stake, which is still slashable. It can be withdrawn from `unbonding_ends_at` on.
         hot_key: The address of a key on a running machine. It acts for the account, but cannot redirect its money.
         hot_key_limit: The hot key cannot raise the reserved stake above this.

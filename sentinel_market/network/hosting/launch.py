@@ -375,16 +375,16 @@ def _require_replaceable(settings: Settings) -> None:
 
 
 def _require_compatible_jobs(folder: NetworkFolder, network: Network) -> None:
-    """Raise ConfigError if this start would change the protocol or the numerics under running jobs."""
+    """Raise ConfigError if this start would change the protocol or the numerics under running jobs or held pay."""
     file = folder.compatibility_file
     if file.exists() and file.read_text(encoding="utf-8") == COMPATIBILITY_TAG:
         return
     with closing(ChainClient.connect(network)) as chain:
-        running = sorted(job.number for job in chain.market.iter_jobs() if not job.is_over)
+        running = sorted(job.number for job in chain.market.iter_jobs() if not job.is_settled)
     if running:
         raise ConfigError(
             f"version {VERSION_TEXT} would stop the running jobs {running}, because it changes the protocol or the "
-            "numerics; run the earlier version until they have ended, or add --interrupt-jobs"
+            "numerics; run the earlier version until they have ended and their pay is settled, or add --interrupt-jobs"
         )
 
 

@@ -91,7 +91,7 @@ class Health(JsonModel):
 
 
 class ReportedJobs(JsonModel):
-    """The ids of the jobs whose feeds hold a report, with the most recently reported job first."""
+    """A page of the jobs whose feeds hold a report, the most recently reported first. The last page is not full."""
 
     jobs: Annotated[tuple[Digest, ...], Field(max_length=MAX_REPORTED_JOBS, fail_fast=True)]
 

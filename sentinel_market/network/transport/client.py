@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
 )
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient, Response
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import AccountDrops, AuditTotals, Drop, MarketAudits, Pace
+from sentinel_market.protocol.history import AccountDrops, AccountLatePay, AuditTotals, Drop, MarketAudits, Pace
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
@@ -47,6 +47,7 @@ from sentinel_market.protocol.market import MAX_SLOTS, Domain, Job, Terms
 from sentinel_market.protocol.messages import Envelope, Message, Signed, open_envelope
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
+from sentinel_market.protocol.verdict import ShownVerdict
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
 from sentinel_market.utils.mapped import Blob
@@ -65,6 +66,7 @@ _COPY_SECONDS: Final = 600
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
+_MAX_REPORTED_PAGES: Final = 256
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
 _Model = TypeVar("_Model", bound=JsonModel)
 
@@ -148,6 +150,7 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
         "stages": (spec.parallelism.stages, terms.stages),
         "replicas": (spec.parallelism.replicas, terms.replicas),
         "steps": (spec.training.steps, terms.steps),
+        "samples_per_record": (spec.verification.samples_per_record, terms.samples_per_record),
     }
     problems = []
     for name, (in_file, on_chain) in pairs.items():
@@ -217,8 +220,15 @@ class CoordinatorClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def put_blob(self, job_id: str, data: Blob, *, pause: Callable[[], None] | None = None) -> str:
-        """Upload a blob, and return its digest. `pause` is called between chunks, and may block to yield the link."""
+    def put_blob(
+        self, job_id: str, data: Blob, *, pause: Callable[[], None] | None = None, is_evidence: bool = False
+    ) -> str:
+        """Upload a blob, and return its digest.
+
+        Args:
+            pause: It is called between chunks, and may block to yield the link.
+            is_evidence: Whether the blob counts against a verifier's quota for evidence.
+        """
         has_begun = False
 
         def wait(num_bytes: int) -> None:
@@ -229,9 +239,9 @@ class CoordinatorClient:
             self._count_chunk(self._uplink, num_bytes)
 
         digest = digest_blob(data)
-        self._request(
-            "PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, wait=len(data) / _COMMIT_BYTES_PER_SECOND, pause=wait
-        )
+        query = "?evidence=true" if is_evidence else ""
+        path = f"/jobs/{job_id}/blobs/{digest}{query}"
+        self._request("PUT", path, body=data, wait=len(data) / _COMMIT_BYTES_PER_SECOND, pause=wait)
         return digest
 
     def has_blob(self, job_id: str, digest: str) -> bool:
@@ -357,13 +367,26 @@ class CoordinatorClient:
 
     def get_reported_jobs(self) -> tuple[str, ...]:
         """Return the ids of the stored jobs that have a report. Only admitted verifiers and the owner may ask."""
-        return self._get_json("/reported-jobs", ReportedJobs, "a list of jobs", max_bytes=128 * MAX_REPORTED_JOBS).jobs
+        job_ids: list[str] = []
+        for _ in range(_MAX_REPORTED_PAGES):
+            path = f"/reported-jobs?start={len(job_ids)}"
+            page = self._get_json(path, ReportedJobs, "a list of jobs", max_bytes=128 * MAX_REPORTED_JOBS)
+            job_ids += page.jobs
+            if len(page.jobs) < MAX_REPORTED_JOBS:
+                break
+        return tuple(dict.fromkeys(job_ids))  # A report between two pages can repeat a job.
 
     def get_drops(self, account: str) -> tuple[Drop, ...]:
         """Return an account's newest drops, from its view on the public page. They are for display only."""
         return self._get_json(
             f"/api/accounts/{account}", AccountDrops, "an account", max_bytes=_MAX_ACCOUNT_VIEW_BYTES
         ).drops
+
+    def get_late_pay(self, account: str) -> dict[int, str]:
+        """Return why an account's held pay is late, by the job's number. The reasons are for display only."""
+        return self._get_json(
+            f"/api/accounts/{account}", AccountLatePay, "an account", max_bytes=_MAX_ACCOUNT_VIEW_BYTES
+        ).late_pay
 
     def get_audit_totals(self) -> dict[str, AuditTotals]:
         """Return the audits of each admitted verifier, from the public page. They are for display only."""
@@ -372,6 +395,10 @@ class CoordinatorClient:
     def get_pace(self, job_number: int) -> Pace:
         """Return a job's time left and throughput, as the public page shows them."""
         return self._get_json(f"/api/jobs/{job_number}", Pace, "a job", max_bytes=_MAX_JOB_VIEW_BYTES)
+
+    def get_verdict(self, job_number: int) -> ShownVerdict:
+        """Return a job's verdict and best checkpoint, as the public page shows them."""
+        return self._get_json(f"/api/jobs/{job_number}", ShownVerdict, "a job", max_bytes=_MAX_JOB_VIEW_BYTES)
 
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""

@@ -5,5 +5,5 @@ Start at `machines`, which tells whether a machine can serve a job, and how long
 - `workload`, the times of transfers, audits and whole jobs, and `swarm`, which overrides those that differ in a swarm.
 - `memory`, the peak memory of a worker and of a verifier.
 
-`deterrence` checks that skipping work does not pay in a swarm. `protocol.costs` turns the times into prices.
+`judges` checks that a cheat could be slashed. `protocol.costs` turns the times into prices.
 """

@@ -23,13 +23,14 @@ from sentinel_market.protocol.costs.storage import min_update_steps
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.protocol.samples import settling_seconds
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import describe_shortage, format_duration
 
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
 VERIFIER_TOLERANCE: Final = 2
-"""A verifier may need this many times the planned time of an audit, or of a swarm's record or rounds."""
+"""A verifier may need this many times the planned time of an audit, or of a swarm's record."""
 UNLIMITED_LINK: Final = {"uplink": MAX_RATE, "max_downlink": None, "round_trip_ms": 0}
 """The fields of a `Machine` whose transfers take no time."""
 MIN_STEP_SECONDS: Final = 0.1
@@ -110,7 +111,8 @@ def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
     workload = expected_workload(workload_on(spec, machine))
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.validation_seconds(spec)
-    return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
+    settling = VERIFIER_PRESENCE * settling_seconds(spec)
+    return (computing + settling) / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 
 
 def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
@@ -146,9 +148,6 @@ def _find_delay_in_class(spec: JobSpec, machine: Machine) -> Obstacle | None:
     elif not can_audit_in_time(spec, machine):
         reason = f"{format_duration(workload.update_audit_seconds(training))} for an audit"
         way_out = "use a smaller --batch-size or --seq-len, shorter rounds, fewer --eval-sequences, or a smaller model"
-    elif not _can_keep_up(workload, spec):
-        reason = "more random audits than it can replay while the workers train"
-        way_out = "use fewer --replicas or --num-audits, shorter rounds, or more --steps"
     elif workload.checkpoint_seconds() > workload.max_checkpoint_seconds(spec):
         upload = format_duration(workload.checkpoint_seconds())
         reason = f"{upload} for the upload of a checkpoint {link}"
@@ -156,15 +155,6 @@ def _find_delay_in_class(spec: JobSpec, machine: Machine) -> Obstacle | None:
     else:
         return None
     return Obstacle(f"too slow, with {reason}", way_out)
-
-
-def _can_keep_up(workload: JobWorkload, spec: JobSpec) -> bool:
-    """Return whether the audits behind a swarm's records leave its rounds about as long as the lag assumes."""
-    if not isinstance(workload, SwarmWorkload) or spec.audits_every_step:
-        return True
-    rounds = spec.rounds
-    planned = workload.count_rounds(spec) * (rounds.seconds + rounds.reply_seconds + rounds.record_seconds)
-    return workload.drawn_seconds(spec) <= VERIFIER_TOLERANCE * planned
 
 
 def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:

@@ -26,7 +26,7 @@ from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
 # A swarm's worker has one checkpoint (3), which it updates in place. For a moment, the gradient is both in the job's
 # child process and in the main process (2). The masks and a quantized update share the last vector (1).
 _SWARM_WORKER_VECTORS: Final = 6
-# A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a draw.
+# A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a sample.
 _SWARM_VERIFIER_VECTORS: Final = 4
 # The merge has one stage's old and new checkpoint, and the mean. A third checkpoint may be uploaded meanwhile.
 _MERGE_VECTORS: Final = 10

@@ -28,10 +28,9 @@ from sentinel_market.protocol.limits import (
     PROBED_SHARE,
     PROBING_TIME_SHARE,
 )
-from sentinel_market.protocol.rounds import (
-    audit_rate,
-    max_stall_seconds,
-)
+from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.protocol.samples import count_early_samples, count_priced_samples, count_ripening_rounds
+from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND
 
 _FALSE_ALARMS_PER_ROUND: Final = 0.1
 """The mean number of honest updates that the EMA check flags in a round. It aims at half of that, but adapts slowly."""
@@ -113,6 +112,7 @@ class SwarmWorkload(JobWorkload):
         seconds = self.num_merged * (_STATE_SECONDS_PER_PARAMETER + num_replicas * _ADD_SECONDS_PER_PARAMETER)
         if self.has_local_steps:  # The loss check runs the old and the new weights.
             seconds += 2 * self.pass_seconds(loss_check_rows(self.model.seq_len), self.verifier)
+            seconds += self._row_check_seconds()
             seconds += _STATE_DISK_PASSES * self.checkpoint_bytes / self.verifier.disk_speed
         return seconds + checkpoint_bytes_per_parameter(self.local_steps) * self.num_merged / self.verifier.disk_speed
 
@@ -134,9 +134,12 @@ class SwarmWorkload(JobWorkload):
         return receiving + self.merge_seconds(shape.replicas) + voting + self.chain_seconds
 
     def count_audits(self, spec: JobSpec) -> float:
-        # This sets the verifier's price, so it assumes the costliest case, in which every update has the most steps.
-        flagged_share = _FALSE_ALARMS_PER_ROUND / spec.parallelism.replicas
-        return spec.training.steps * (audit_rate(spec) + (1 - audit_rate(spec)) * flagged_share)
+        steps = spec.training.steps
+        # This sets the verifier's price, so it assumes the costliest case, in which every sample has the most steps.
+        sampled = min(count_priced_samples(spec) * spec.training.local_steps, spec.parallelism.stages * steps)
+        if spec.audits_every_step:
+            return sampled + steps
+        return sampled + steps * _FALSE_ALARMS_PER_ROUND / spec.parallelism.replicas
 
     def start_seconds(self, spec: JobSpec) -> float:
         # The verifier also audits a qualifying step of each stage, which is an update without local steps.
@@ -169,13 +172,23 @@ class SwarmWorkload(JobWorkload):
         recording = max(self.record_seconds(batch_size, bits), spec.rounds.record_seconds)
         return self.count_rounds(spec) * (delivering + spec.rounds.reply_seconds + recording)
 
-    def drawn_seconds(self, spec: JobSpec) -> float:
-        """Return how long the verifier replays the random draws of the whole job."""
-        num_draws = spec.verification.num_audits * spec.parallelism.replicas * spec.parallelism.stages
-        return num_draws * self._draw_seconds(spec)
+    def sample_seconds(self, spec: JobSpec) -> float:
+        """Return the mean time to replay a sample, with all stages. Each worker has equally many samples."""
+        # In both classes of a mixed job, an update with all its steps takes about equally long.
+        shares = map(operator.truediv, self._list_steps(spec), self._list_max_steps())
+        seconds = spec.parallelism.stages * fmean(shares) * self.update_audit_seconds(spec.training)
+        if not self.has_local_steps and not self.model.is_lora:
+            seconds += self._row_check_seconds()
+        return seconds
+
+    def count_fitting_samples(self, spec: JobSpec) -> int:
+        """Return how many samples the verifier replays in a round beside its other work, and at least 1."""
+        evaluating = count_evaluations(spec.training) * self.validation_seconds(spec) / self.count_rounds(spec)
+        spare = self._free_seconds(spec) - evaluating - self.probing_seconds(spec)
+        return max(1, int(spare / self.sample_seconds(spec)))
 
     def probing_seconds(self, spec: JobSpec) -> float:
-        """Return the verifier's mean time in a round for the own-rows cosine, if the draws leave time for it."""
+        """Return the verifier's mean time in a round for the own-rows cosine, if the samples leave time for it."""
         replicas = spec.parallelism.replicas
         batch_size = spec.training.batch_size
         if not spec.audits_only_after_records or replicas < MIN_COMPARED_UPDATES:
@@ -187,19 +200,26 @@ class SwarmWorkload(JobWorkload):
     def audit_wait_seconds(self, spec: JobSpec) -> float:
         """Return how long the workers wait for audits and evaluations in the whole job."""
         training = spec.training
-        if spec.audits_every_step:
-            return training.steps * self._step_auditing_seconds(spec)
-        # Draws and evaluations queue up for the time in which the verifier does not merge. The lag bounds that queue.
         num_rounds = self.count_rounds(spec)
-        merging = num_rounds * self.merge_seconds(spec.parallelism.replicas)
-        free = self.stepping_seconds(spec) - merging
-        queued = self.drawn_seconds(spec) + count_evaluations(training) * self.validation_seconds(spec)
-        draws_in_lag = spec.verification.lag * free / num_rounds / self._draw_seconds(spec)
-        # Draws come in bursts, which a long queue evens out. The order of this norm is fitted to the simulation.
-        waiting = _smooth_max(free, queued, order=1 + draws_in_lag) - free
-        if not self.has_local_steps:  # Flagged steps are audited before the record.
-            num_flagged = _FALSE_ALARMS_PER_ROUND * num_rounds * spec.parallelism.stages
-            waiting += num_flagged * self._draw_seconds(spec)
+        num_samples = count_early_samples(spec, num_workers=spec.num_slots, num_rounds=num_rounds)
+        replaying = num_samples * self.sample_seconds(spec)
+        evaluating = count_evaluations(training) * self.validation_seconds(spec)
+
+        # The samples of all slots ripen together, and the replays of each such burst may fall a few records behind.
+        num_bursts = math.ceil(num_samples / spec.num_slots)
+        closing_rounds = num_samples / min(spec.verification.samples_per_record, spec.num_slots)
+        later_rounds = num_rounds - count_ripening_rounds(spec, num_rounds)
+        slack = MAX_RECORDS_BEHIND - 1
+        replay_rounds = min(closing_rounds + num_bursts * slack, later_rounds + slack)
+        free = self._free_seconds(spec)
+        waiting = max(0.0, replaying - replay_rounds * free, replaying + evaluating - (num_rounds + slack) * free)
+
+        # These audits come before their records.
+        step_audit_seconds = spec.parallelism.stages * self.audit_seconds(training.batch_size)
+        if spec.audits_every_step:
+            waiting += training.steps * step_audit_seconds
+        elif not self.has_local_steps:
+            waiting += _FALSE_ALARMS_PER_ROUND * num_rounds * step_audit_seconds
         return waiting
 
     def working_seconds(self, spec: JobSpec) -> float:
@@ -225,12 +245,13 @@ class SwarmWorkload(JobWorkload):
     def _list_max_steps(self) -> tuple[int, ...]:
         return self.max_steps or (self.local_steps,) * len(self.paces)
 
-    def _draw_seconds(self, spec: JobSpec) -> float:
-        """Return the mean time of a drawn update's replay. An update is drawn in proportion to its steps."""
-        steps = self._list_steps(spec)
-        # In both classes of a mixed job, an update with all its steps takes about equally long.
-        shares = map(operator.truediv, steps, self._list_max_steps())
-        return fmean(shares, weights=steps) * self.update_audit_seconds(spec.training)
+    def _row_check_seconds(self) -> float:
+        """Return how long the verifier counts the distinct rows of a gradient, which it computes on one sequence."""
+        return self.parallelism.stages * self.compute_seconds(1, self.verifier)
+
+    def _free_seconds(self, spec: JobSpec) -> float:
+        """Return the time of a round in which the verifier does not merge."""
+        return self.stepping_seconds(spec) / self.count_rounds(spec) - self.merge_seconds(spec.parallelism.replicas)
 
     def _replay_seconds(self, batch_size: int) -> float:
         optimizing = self.inner_seconds(self.verifier) + self.optimizer_seconds() / self.local_steps
@@ -244,9 +265,3 @@ class SwarmWorkload(JobWorkload):
 
     def _all_update_bits(self, bits: GradientBits) -> float:
         return self.update_bits(bits) * self.num_merged / self.num_trained
-
-
-def _smooth_max(*values: float, order: float) -> float:
-    """Return the p-norm of these values, which falls from their sum to their maximum as its order grows from 1."""
-    largest = max(values)
-    return largest * math.pow(sum((value / largest) ** order for value in values), 1 / order)

@@ -20,17 +20,17 @@ from sentinel_market.protocol.costs.storage import (
     sharded_bytes,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.samples import count_priced_samples, count_rounds, settling_seconds
 
 # The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot, unpaid slot and verifier.
-_RECORD_GAS: Final = 130_000
+_RECORD_GAS: Final = 170_000
 _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000
 _VERIFIER_GAS: Final = 30_000
+# The gas of a sample: opening and closing it in two records, and `Market.settle`, which also pays each verifier.
+_SAMPLE_GAS: Final = 160_000
 UNPAID_RECORDS: Final = 3
 """The records of a job that may pay for no step: the acceptance, the first roster and the last record."""
-_SPARE_RECORDS: Final = 50
-"""Verifiers bear the cost of this many records, so that a slow start or a few drops do not end a swarm."""
 _SETUP_SECONDS: Final = 10
 _SETUP_BYTES_PER_SECOND: Final = 50_000_000
 _KEPT_CHECKPOINTS: Final = 3
@@ -42,6 +42,12 @@ def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int, *, num_staffe
     """Return the gas cost of a round record that pays `num_staffed` replicas, for the verifier that sends it."""
     stage_gas = _SLOT_GAS * num_staffed + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - num_staffed)
     gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
+    return divide_up(gas * gas_price, 1_000_000)
+
+
+def samples_cost(num_samples: int, num_verifiers: int, gas_price: int) -> int:
+    """Return the gas cost of opening, closing and settling this many samples, for the verifier that sends them."""
+    gas = num_samples * (_SAMPLE_GAS + _VERIFIER_GAS * num_verifiers)
     return divide_up(gas * gas_price, 1_000_000)
 
 
@@ -61,7 +67,7 @@ def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_p
 def min_verifier_price(
     spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, busy_seconds: float
 ) -> int:
-    """Return the lowest price of a step for a verifier: its time, and the step's share of the gas of all records.
+    """Return the lowest price of a step for a verifier: its time, and a share of the gas of records and settlements.
 
     Args:
         busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
@@ -70,6 +76,7 @@ def min_verifier_price(
     num_records = count_paid_records(spec, num_staffed)
     # Scaling the gas price gives the cost of all records, rounded up only once.
     gas = record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=num_staffed)
+    gas += samples_cost(count_priced_samples(spec.by_class[-1]), num_verifiers, gas_price)
     gas_share = divide_up(gas, spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
 
@@ -78,19 +85,8 @@ def count_paid_records(spec: JobSpec, num_staffed: int) -> int:
     """Return how many records pay for all steps, if `num_staffed` replicas work at the planned pace."""
     if spec.round_kind.merges_updates:
         # All workers of a mixed job may take the portable class, in which a round has fewer steps.
-        return divide_up(spec.training.steps, num_staffed * spec.by_class[-1].usual_update_steps)
+        return count_rounds(spec.by_class[-1], num_staffed)
     return count_records(spec, step_seconds=planned_step_seconds(spec))
-
-
-def runs_at_loss(spec: JobSpec, job: Job, gas_price: int) -> bool:
-    """Return whether a job's records have in sum cost its verifiers more than it has paid them.
-
-    Each record counts as if it paid one replica. That bound needs no history, so a restarted verifier agrees with it.
-    """
-    terms = job.terms
-    num_verifiers = len(job.terms.verifiers)
-    paid = num_verifiers * (terms.start_fee + terms.verifier_price * job.recorded_steps)
-    return (job.rounds - _SPARE_RECORDS) * record_cost(spec, num_verifiers, gas_price, num_staffed=1) > paid
 
 
 def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:
@@ -99,13 +95,13 @@ def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:
 
 
 def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: int) -> int:
-    """Return the minimum storage fee, which includes the retention after the job's end.
+    """Return the minimum storage fee, which includes the settling and the retention after the job's end.
 
     Args:
         seconds: The time from the posting of the job to its deadline.
     """
     byte_seconds = (
-        planned_storage_bytes(spec, num_verifiers) * (seconds + KEEP_STEPS_SECONDS)
+        planned_storage_bytes(spec, num_verifiers) * (seconds + settling_seconds(spec) + KEEP_STEPS_SECONDS)
         + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
         + (_KEPT_CHECKPOINTS + spec.num_saves) * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
         + spec.tokenizer_bytes * KEEP_RESULT_SECONDS

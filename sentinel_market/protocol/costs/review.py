@@ -49,6 +49,11 @@ class PriceComparison:
     is_refundable: bool
 
 
+def pool_needs_judges(spec: JobSpec) -> bool:
+    """Return whether a pool's job can record false steps. Their pay returns to the backers only by a slash."""
+    return spec.round_kind.holds_pay and not spec.audits_every_step
+
+
 def compare_prices(
     pool: Pool, spec: JobSpec, listings: Sequence[Listing], *, gas_price: int, storage_price: int
 ) -> list[PriceComparison]:
@@ -74,10 +79,10 @@ def compare_prices(
         )
 
     return [
-        compare("workers", terms.highest_price, worker_price, terms.steps * terms.stages, is_refundable=True),
+        compare("workers", terms.price, worker_price, terms.steps * terms.stages, is_refundable=True),
         compare("verifiers", terms.verifier_price, verifier_price, terms.steps * num_verifiers, is_refundable=True),
         compare("start fees", terms.start_fee, start_fee, num_verifiers, is_refundable=False),
-        compare("storage fee", terms.storage_fee, storage_fee, 1, is_refundable=False),
+        compare("storage fee", terms.storage_fee, storage_fee, 1, is_refundable=True),
     ]
 
 
@@ -121,6 +126,6 @@ def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int,
     """
     num_bytes = spec.data.size + spec.tokenizer_bytes + checkpoint_bytes(spec)
     download_cost = fees.storage_cost(num_bytes * _DOWNLOAD_SECONDS, storage_price)
-    income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps * terms.stages, fee_bps)
+    income = terms.storage_fee + coordinator_fee(terms.price * terms.steps * terms.stages, fee_bps)
     paying_pledge = fees.divide_up(download_cost * target, max(1, income))
     return min(target, max(paying_pledge, fees.divide_up(target, MAX_BACKERS)))

@@ -12,12 +12,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.engine.config.boundaries import boundary_bytes
-from sentinel_market.engine.config.spec import ParallelismSection, shard_bytes
+from sentinel_market.engine.config.spec import ParallelismSection, shard_bytes, shard_rows
 from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
-from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unrecorded_steps
+from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
+from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND, OPEN_SAMPLES_PER_SLOT
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -35,7 +36,9 @@ KEEP_RESULT_SECONDS: Final = 30 * 86_400
 PLANNED_DROPS: Final = 4
 """The plan allows each stage to lose all its unrecorded work this many times, through a drop or a restart."""
 _MESSAGES_PER_ROUND: Final = 16
-"""A verifier's all-clears, votes, cut, link, findings, reports and validation losses in one round."""
+"""A verifier's all-clears, votes, cut, findings, reports and validation losses in one round."""
+_LEFT_OUT_UPDATES: Final = 3
+"""The left-out updates that a verifier keeps, to tell whether the job is damaged."""
 _SWARM_WINDOW: Final = 2
 """The rounds of blobs that a swarm's worker stores: the current round, and a round whose record is unconfirmed."""
 _VERIFIER_MESSAGE_BYTES: Final = 8192
@@ -97,7 +100,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     # All workers of a mixed job may take the portable class, and its longer time for a step.
     spec = replace(spec, rounds=replace(spec.rounds, step_seconds=spec.by_class[-1].rounds.step_seconds))
     num_replicas = spec.parallelism.replicas
-    num_slots = spec.parallelism.stages * num_replicas
+    num_slots = spec.num_slots
     num_updates = spec.training.steps // min_update_steps(spec)
     # After the coordinator has lost its storage, any party may have to upload the data and two checkpoints again.
     restored = Usage(spec.data.size + 2 * checkpoint_bytes(spec))
@@ -126,8 +129,8 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         elif spec.round_kind.checkpoints_by_rounds:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
-        # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
-        num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages * len(spec.classes))
+        # A sample of each slot may fail. All reports of a stage and a class share one blob for the qualifying step.
+        num_evidence_steps = num_slots + min(num_replicas, spec.parallelism.stages * len(spec.classes))
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
     # A verifier asks about the validation rows, and may repeat the questions of any step, also of a late one.
     training = spec.training
@@ -237,20 +240,33 @@ def temporary_disk_bytes(spec: JobSpec) -> int:
 
 
 def verifier_disk_bytes(spec: JobSpec) -> int:
-    """Return the disk that a swarm's verifier needs for its blobs, its checkpoints and its qualifying steps."""
+    """Return the disk that a swarm's verifier needs for its blobs, samples, checkpoints and qualifying steps."""
     if not spec.round_kind.merges_updates:
         return 0
-    # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates. For each
-    # round of the lag, it keeps the checkpoint and the drawn replicas' blobs. `audit_rate` assumes that every update
-    # has all its local steps, so `num_drawn` errs on the high side.
-    shape, lag = spec.parallelism, spec.verification.lag
-    num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
-    stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
+    # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates.
+    shape = spec.parallelism
+    stage_bytes = 2 * shape.replicas * round_bytes(spec)
     stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec)
     if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments.
         stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 32)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
-    return shape.stages * stage_bytes + (5 + lag) * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
+    return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _samples_bytes(spec)
+
+
+def _samples_bytes(spec: JobSpec) -> int:
+    """Return the disk for the updates that await a replay, each with its whole step, its rows and its weights."""
+    training = spec.training
+    # A record can open a sample for each slot before it closes those beyond the limit.
+    num_open = (OPEN_SAMPLES_PER_SLOT + 1) * spec.num_slots
+    num_closed = MAX_RECORDS_BEHIND * min(spec.verification.samples_per_record, spec.num_slots)
+    num_kept = min(num_open + num_closed + _LEFT_OUT_UPDATES, training.steps)
+
+    blobs = num_kept * spec.parallelism.stages * round_bytes(spec)
+    # Each update may be from another round, and the flagged updates need the weights of one more.
+    weights = (num_kept + 1) * _tensor_bytes(spec, stages=1, bits=32)
+    shards_per_update = 1 + math.ceil(training.local_steps * training.batch_size / shard_rows(spec.model.seq_len))
+    num_shards = min(num_kept * shards_per_update, spec.data.shards)
+    return blobs + weights + num_shards * shard_bytes(spec.model.seq_len)
 
 
 def checkpoint_bytes_per_parameter(local_steps: int) -> int:
@@ -298,7 +314,7 @@ def find_storage_excess(
         uploads_start: Whether a starting checkpoint has to be uploaded. The coordinator can copy one of any size.
     """
     plan = plan_storage(spec)
-    num_slots = spec.parallelism.stages * spec.parallelism.replicas
+    num_slots = spec.num_slots
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint and uploads_start else 0)
     stage_checkpoint = checkpoint_bytes(spec, spec.parallelism.stages)
     # A step's evidence holds its gradient, losses, completions and activations, so it bounds every blob of a worker.

@@ -163,7 +163,7 @@ def find_worker_obstacle(request: JobRequest, plan: JobPlan, listing: Listing, *
         return misfit
     if stake > listing.max_stake:
         return Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "use a lower --stake")
-    return pricing.find_price_excess(request.options, "highest_price", pricing.worker_price(plan.spec, [listing]))
+    return pricing.find_price_excess(request.options, "price", pricing.worker_price(plan.spec, [listing]))
 
 
 def find_verifier_obstacle(request: JobRequest, plan: JobPlan, listing: Listing) -> Obstacle | None:

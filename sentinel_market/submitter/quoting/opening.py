@@ -61,7 +61,7 @@ def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSo
     if seconds > market.bounds.max_duration:
         longest = format_duration(market.bounds.max_duration)
         raise ConfigError(f"--crowdfund is {options.crowdfund}; this network takes at most {longest}")
-    target = total_cost(terms, terms.highest_price, market.fee_bps)
+    target = total_cost(terms, terms.price, market.fee_bps)
     return PoolPlan(
         proposal=Proposal(title=options.title, about=_read_about(options.about), sources=_name_sources(source)),
         seconds=seconds,

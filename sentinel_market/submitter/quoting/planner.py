@@ -15,10 +15,11 @@ from typing import Final
 from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
 from sentinel_market.engine.stages.checks import require_portable
 from sentinel_market.estimates.fitting import expected_workload
-from sentinel_market.node.estimates.deterrence import require_deterrence
+from sentinel_market.node.estimates.judges import require_judges
 from sentinel_market.node.estimates.machines import job_workload, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
+from sentinel_market.protocol.costs.review import pool_needs_judges
 from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.job import JobSpec, PortableSection, min_portable_steps
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
@@ -207,13 +208,15 @@ def _staff(
 
 
 def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
-    """Raise ConfigError if the network would refuse the job's size or deadline, or the verifiers its stake."""
+    """Raise ConfigError if the network would refuse the job's size, terms or deadline, or a pool lacks judges."""
     spec = plan.spec
     market = request.market
     obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
-    require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
+    terms = pricing.plan_terms(plan, request.options, market)
+    if request.options.crowdfund and pool_needs_judges(spec):
+        require_judges(spec, market.describe_court(spec), terms.verifiers)
     duration = pricing.default_duration(plan)
     max_duration = market.bounds.max_duration
     if spec.training.has_local_steps and request.options.deadline_hours is None and duration > max_duration:
@@ -285,7 +288,7 @@ def _draft_plans(
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         if sizing_workload.is_swarm:
             plan = swarm.without_outliers(request, plan)
-            plan = swarm.fit_audits(request, plan)
+            plan = replace(plan, spec=swarm.fit_samples(workload, spec))
         yield plan
 
 

@@ -1,7 +1,6 @@
 """Sets the terms of a job: its prices, fees, stake, verifiers and deadline. All functions are pure.
 
-Workers are paid per step. The price of a vacant slot rises from the opening price to the highest price, until a worker
-claims it. A swarm has no such auction, so all its workers get one price. Amounts are in base units.
+All workers of a job get one price for a step, which comes from the listings. Amounts are in base units.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_recor
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Terms, coordinator_fee
+from sentinel_market.protocol.samples import count_samples
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.cost import Cost, split_cost
 from sentinel_market.submitter.options import MAX_VERIFIERS, Options
@@ -28,9 +28,9 @@ from sentinel_market.utils.errors import ConfigError, Obstacle
 
 _BPS: Final = 10_000
 _HOUR: Final = 3600
-_AUCTION_SECONDS: Final = 600
-_SWARM_PRICE_MARGIN: Final = 1.25
-"""A swarm pays this many times what its expected workers ask, since later workers differ and no auction adapts."""
+_DAY: Final = 24 * _HOUR
+_PRICE_MARGIN: Final = 1.25
+"""A job pays this many times what its expected workers ask, since later workers differ and the price is fixed."""
 _DEADLINE_MARGIN: Final = 1.5
 """With local steps, the default deadline is this many times the job's time with `min_replicas` workers."""
 _POSTING_SECONDS: Final = 600
@@ -40,20 +40,16 @@ _POSTING_SECONDS: Final = 600
 def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     """Return the terms for `terms_to_post`. Their deadline counts from the posting.
 
-    The auction opens at the price of the expected workers. It ends at twice that price, or at the median worker's
-    price if that is higher. A swarm opens at its highest price.
-
     Raises:
         ConfigError: An option is malformed, or outside the bounds of the network.
     """
     spec = plan.spec
     verifiers = plan.verifier_accounts
-    opening_price, highest_price = _choose_auction(plan, options, market)
     # All verifiers are paid alike, so the most expensive verifier sets the price and the start fee.
     asked_verifier_price = max(verifier_price(plan, listing, market) for listing in plan.verifiers)
 
     max_duration = market.bounds.max_duration
-    usual_duration = min(max_duration, max(24 * _HOUR, default_duration(plan)))
+    usual_duration = min(max_duration, max(_DAY, default_duration(plan)))
     if options.deadline_hours is None:
         duration = math.ceil(usual_duration)
     else:
@@ -65,10 +61,9 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
         steps=spec.training.steps,
         threshold=given_or(options.threshold, len(verifiers) // 2 + 1),
         deadline=duration,
-        auction_period=given_or(options.auction_seconds, min(_AUCTION_SECONDS, max_duration)),
+        samples_per_record=spec.verification.samples_per_record,
         verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
-        opening_price=opening_price,
-        highest_price=highest_price,
+        price=_choose_price(plan, options, market),
         start_fee=max(_start_fee(plan, listing, market) for listing in plan.verifiers),
         storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, market.storage_price),
         stake=choose_stake(plan, options, market),
@@ -76,9 +71,7 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
         verifiers=verifiers,
         allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
     )
-    terms = _fit_budget(terms, options, market.fee_bps)
-    if spec.is_swarm:
-        terms = replace(terms, opening_price=terms.highest_price, auction_period=0)
+    terms = _fit_budget(plan, terms, options, fee_bps=market.fee_bps)
     if options.stake is None:
         terms = replace(terms, stake=min(terms.stake, _max_stake(terms, market)))
     _require_within_bounds(terms, market)
@@ -89,7 +82,7 @@ def default_duration(plan: JobPlan) -> float:
     """Return the default seconds from the posting to the deadline, which may exceed what the network allows."""
     if plan.spec.training.has_local_steps:
         return _DEADLINE_MARGIN * plan.longest_seconds
-    wait_for_data = 24 * _HOUR if plan.spec.data.shards else 0
+    wait_for_data = _DAY if plan.spec.data.shards else 0
     return 10 * plan.seconds + wait_for_data
 
 
@@ -127,28 +120,23 @@ def find_price_excess(options: Options, name: str, price: int) -> Obstacle | Non
     return None
 
 
-def _choose_auction(plan: JobPlan, options: Options, market: MarketState) -> tuple[int, int]:
-    """Return the opening and the highest price. If the options set only one, the other adapts to it.
-
-    For a swarm, the opening price is only the lowest price to which a budget may reduce the highest.
-    """
+def _choose_price(plan: JobPlan, options: Options, market: MarketState) -> int:
+    """Return a worker's pay for a step, before a budget lowers it."""
+    given = _parse_amount_option(options, "price")
+    if given is not None:
+        return given
     spec = plan.spec
-    price = worker_price(spec, plan.workers)
+    asked = worker_price(spec, plan.workers)
     if spec.is_swarm:
         # The price also suits a newcomer with the median machine, the default --min-pay, and the job's slowest class.
         machine = plan.workload.worker
         seconds = machines.worker_seconds(spec.by_class[-1], machine)
         newcomer_price = rates.step_price(rates.usual_hourly_price(flops=machine.half_flops), seconds)
-        ceiling = int(_SWARM_PRICE_MARGIN * max(price, newcomer_price))
+        price = int(_PRICE_MARGIN * max(asked, newcomer_price))
     else:
-        ceiling = max(2 * price, worker_price(spec, plan.median_workers))
-    opening_price = _parse_amount_option(options, "opening_price")
-    highest_price = _parse_amount_option(options, "highest_price")
-    if opening_price is None:
-        opening_price = price if highest_price is None else min(price, highest_price)
-    if highest_price is None:
-        highest_price = max(1, opening_price, min(ceiling, market.bounds.max_price))
-    return opening_price, highest_price
+        # The price also suits the median worker, or one cheap listing that never claims could stall every job.
+        price = max(int(_PRICE_MARGIN * asked), worker_price(spec, plan.median_workers))
+    return max(1, asked, min(price, market.bounds.max_price))
 
 
 def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
@@ -163,20 +151,23 @@ def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
 
 
 def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
-    """Return the cost of all steps at a price, with verifiers and fees. At the highest price this is the budget."""
+    """Return the cost of all steps at a price, with verifiers and fees. At the job's own price this is the budget."""
     pay = price * terms.stages * terms.steps + total_verifier_pay(terms)
     return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
 
 
 def estimate_cost(plan: JobPlan, terms: Terms, market: MarketState) -> Cost:
-    """Return a job's cost if the planned workers do all steps at the opening price."""
+    """Return a job's cost if the planned workers do all steps. Its total is the budget."""
     num_staffed = max(plan.spec.min_replicas, len(plan.workers) // terms.stages)
     num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
+    num_verifiers = len(terms.verifiers)
+    gas = num_records * record_cost(plan.spec, num_verifiers, market.gas_price, num_staffed=num_staffed)
+    gas += fees.samples_cost(count_samples(plan.spec, num_staffed), num_verifiers, market.gas_price)
     return split_cost(
-        total_cost(terms, terms.opening_price, market.fee_bps),
-        workers=terms.opening_price * terms.stages * terms.steps,
+        total_cost(terms, terms.price, market.fee_bps),
+        workers=terms.price * terms.stages * terms.steps,
         verifiers=total_verifier_pay(terms),
-        gas=num_records * record_cost(plan.spec, len(terms.verifiers), market.gas_price, num_staffed=num_staffed),
+        gas=gas,
     )
 
 
@@ -186,37 +177,41 @@ def total_verifier_pay(terms: Terms) -> int:
 
 
 def _max_stake(terms: Terms, market: MarketState) -> int:
-    """Return the most stake that the contract lets a slot reserve: its highest pay, or the network's minimum."""
-    slot_pay = terms.highest_price * math.ceil(terms.steps / terms.replicas)
+    """Return the most stake that the contract lets a slot reserve: its whole pay, or the network's minimum."""
+    slot_pay = terms.price * math.ceil(terms.steps / terms.replicas)
     return min(market.bounds.max_stake, max(market.min_stake, slot_pay))
 
 
 def choose_stake(plan: JobPlan, options: Options, market: MarketState) -> int:
-    """Return the stake of a slot. By default it is the slot's pay, within the network's bounds."""
+    """Return the stake of a slot. By default it is the slot's pay, within the network's bounds.
+
+    A swarm's held pay already makes false steps worthless. Its stake only prices sabotage, at a day's pay at most.
+    """
     spec = plan.spec
-    if not spec.round_kind.draws_after_record:
+    steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
+    if spec.round_kind.holds_pay:
+        price = _choose_price(plan, options, market)
+        steps = min(steps, math.ceil(steps * _DAY / plan.seconds))
+    else:
         # The lower median keeps a single false listing from raising the stake.
         price = worker_price(spec, plan.median_workers[:1] or plan.workers[-1:])
-    else:
-        # Without an audit in every round, only the stake deters cheating. So it must cover the highest price.
-        _, price = _choose_auction(plan, options, market)
-    earnings = price * math.ceil(spec.training.steps / spec.parallelism.replicas)
+    earnings = price * steps
     return given_or(
         _parse_amount_option(options, "stake"), max(market.min_stake, min(market.bounds.max_stake, earnings))
     )
 
 
-def _fit_budget(terms: Terms, options: Options, fee_bps: int) -> Terms:
-    """Lower the highest price until the budget covers it. It never falls below the opening price."""
+def _fit_budget(plan: JobPlan, terms: Terms, options: Options, *, fee_bps: int) -> Terms:
+    """Lower the price until the budget covers it. It never falls below what the expected workers ask."""
     budget = _parse_amount_option(options, "budget")
-    if budget is None or total_cost(terms, terms.highest_price, fee_bps) <= budget:
+    if budget is None or total_cost(terms, terms.price, fee_bps) <= budget:
         return terms
-    lowest_price = max(1, terms.opening_price) if options.highest_price is None else terms.highest_price
+    lowest_price = max(1, worker_price(plan.spec, plan.workers)) if options.price is None else terms.price
     # Solve `total_cost` for the worker's price: take out the fees, and then the verifiers' pay.
     pay = (budget - terms.storage_fee) * _BPS // (_BPS + fee_bps)
     price = (pay - total_verifier_pay(terms)) // (terms.steps * terms.stages)
     if price >= lowest_price:
-        return replace(terms, highest_price=price)
+        return replace(terms, price=price)
     needed = total_cost(terms, lowest_price, fee_bps)
     # The advice is rounded up to two significant digits.
     rounding = 10 ** max(0, len(str(needed)) - 2)
@@ -240,17 +235,14 @@ def _require_within_bounds(terms: Terms, market: MarketState) -> None:
         "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
         "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
         "the deadline in seconds": (terms.deadline, 60, bounds.max_duration),
-        "auction_seconds": (terms.auction_period, 0, bounds.max_duration),
     }
     amounts = {
-        "highest_price": (terms.highest_price, 1, bounds.max_price),
-        "opening_price": (terms.opening_price, 0, terms.highest_price),
+        "price": (terms.price, 1, bounds.max_price),
         "verifier_price": (terms.verifier_price, 0, bounds.max_price),
         "stake": (terms.stake, market.min_stake, _max_stake(terms, market)),
     }
     limited_by = {
         "threshold": "the number of verifiers allows",
-        "opening_price": "highest_price allows",
         "stake": "this network and the slot's pay allow",
     }
     for name, (value, lowest, highest) in (numbers | amounts).items():

@@ -14,6 +14,7 @@ from sentinel_market.estimates.workload import download_bytes
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.samples import count_rounds
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
@@ -72,11 +73,11 @@ class Quote(TrainPlan):
     @property
     def budget(self) -> int:
         """The most that the job can cost. It is paid in advance, and the remainder is refunded."""
-        return total_cost(self.terms, self.terms.highest_price, self.request.market.fee_bps)
+        return total_cost(self.terms, self.terms.price, self.request.market.fee_bps)
 
     @property
     def cost(self) -> Cost:
-        """The cost and its parts if workers take the job at the opening price, where the auction starts."""
+        """The cost and its parts if all steps are paid. Its total is the budget."""
         return estimate_cost(self.plan, self.terms, self.request.market)
 
     @property
@@ -147,7 +148,7 @@ def make_quote(
     terms = plan_terms(plan, options, market)
     pool = plan_pool(request, plan.spec, terms, source=run.source, tokenizer=tokenizer) if tokenizer else None
 
-    warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market)]
+    warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market), *check_samples(plan.spec)]
     job = earlier.job if earlier else None
     if pool and job:
         require_ended(job)
@@ -173,8 +174,8 @@ def quote_continuation(
     # An inherited option is reset if it could contradict a changed option.
     if changes.get("verifiers") or changes.get("num_verifiers"):
         changes = {"num_verifiers": None, "threshold": None} | changes
-    if changes.get("replicas", 1) != 1:
-        changes = {"round_steps": None} | changes
+    if changes.get("replicas", earlier.spec.parallelism.replicas) != 1:
+        changes = {"round_steps": None, "num_audits": None} | changes
     if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
     derived = [name for name in ("steps", "learning_rate") if changes.get(name) is None]
@@ -211,6 +212,20 @@ def _check_model(request: JobRequest, restriction: str) -> list[str]:
         size = format_gigabytes(download_bytes(request.model))
         warnings.append(f"Metrics are computed on this machine, which has to download the base model ({size}).")
     return warnings
+
+
+def check_samples(spec: JobSpec) -> list[str]:
+    """Return a warning if a swarm ends before its records can close a sample of each slot."""
+    if not spec.round_kind.holds_pay or spec.audits_every_step:
+        return []
+    num_closed = spec.verification.samples_per_record * count_rounds(spec, spec.parallelism.replicas)
+    if num_closed >= spec.num_slots:
+        return []
+    return [
+        f"The verifier can audit at most {num_closed} of the {spec.num_slots} workers before the job ends. The others "
+        "wait for their pay, and a cheat among them can harm the model until then; use fewer --replicas, or a shorter "
+        "--round-seconds."
+    ]
 
 
 def _check_periods(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
-from sentinel_market.node.estimates.deterrence import CourtState
+from sentinel_market.node.estimates.judges import CourtState
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
@@ -141,13 +141,7 @@ class JobPlan:
         spec = self.spec
         if not spec.training.has_local_steps:
             return self.seconds
-        # The job has as many draws as before. Its records are quicker than planned, since they merge fewer updates.
+        # The records are quicker than planned, since they merge fewer updates.
         shape = replace(spec.parallelism, replicas=spec.min_replicas)
-        num_audits = spec.verification.num_audits * spec.parallelism.replicas // shape.replicas
-        spec = replace(
-            spec,
-            parallelism=shape,
-            verification=replace(spec.verification, num_audits=num_audits),
-            rounds=replace(spec.rounds, record_seconds=0),
-        )
+        spec = replace(spec, parallelism=shape, rounds=replace(spec.rounds, record_seconds=0))
         return replace(self.workload, parallelism=shape).training_seconds(spec)

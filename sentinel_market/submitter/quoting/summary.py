@@ -6,15 +6,14 @@ from dataclasses import replace
 from typing import Final
 
 from sentinel_market.estimates.workload import loading_seconds
-from sentinel_market.node.estimates.deterrence import (
-    list_able_judges,
-)
+from sentinel_market.node.estimates.judges import list_able_judges
 from sentinel_market.node.estimates.machines import UNLIMITED_LINK
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audited_share
+from sentinel_market.protocol.samples import count_samples, pay_wait_seconds, settling_seconds
 from sentinel_market.submitter.books import acceptance_fees
-from sentinel_market.submitter.quoting.pricing import estimate_cost, total_cost
+from sentinel_market.submitter.quoting.pricing import estimate_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration
@@ -28,11 +27,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     """Return the sentences of each topic by its label. `seconds` is the estimated duration of the job."""
     spec = plan.spec
     market = request.market
-    budget = show_amount(total_cost(terms, terms.highest_price, market.fee_bps))
     readers = "the workers that you allow" if terms.allowed_workers else "any worker (see --allow-workers)"
-    pay = "the pay rises while a slot is vacant"
-    if spec.is_swarm:
-        pay = f"every worker gets {show_amount(terms.highest_price)} for a step"
     payment = "Backers pay that" if request.options.crowdfund else "You pay that now"
     topics: dict[str, list[str]] = {
         "Model": [],
@@ -44,10 +39,10 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         "Audits": _describe_audits(spec, market),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
         "Price": [
-            f"About {estimate_cost(plan, terms, market)}, "
+            f"At most {estimate_cost(plan, terms, market)}, "
             f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
-            f"At most {budget}, since {pay}.",
-            f"{payment}, and the rest is refunded.",
+            f"{payment}, and what the job does not spend is refunded.",
+            f"Every worker gets {show_amount(terms.price)} for a step, and stakes {show_amount(terms.stake)}.",
         ],
     }
     if spec.training.has_local_steps:
@@ -73,6 +68,10 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         topics["Data"].append("Its shards are uploaded while the job trains, so keep this command running.")
     if spec.is_swarm:
         topics["Time"].append(f"Workers have {format_duration(spec.rounds.seconds)} for a round.")
+        topics["Audits"].append(
+            f"A worker waits about {format_duration(pay_wait_seconds(spec))} for its pay. Settling goes on for about "
+            f"{format_duration(settling_seconds(spec))} after the end, but you can pull the result before."
+        )
     share = plan.workload.computing_share(spec)
     if share < _EFFICIENT_SHARE:
         topics["Time"].append(
@@ -110,12 +109,12 @@ def _describe_audits(spec: JobSpec, market: MarketState) -> list[str]:
     if spec.audits_every_step:
         sentences = ["Every step is audited: a verifier replays it bit for bit."]
     else:
-        percent = min(99, max(1, round(100 * audited_share(spec))))
-        audited = f"About {percent} % of the steps are audited"
-        if spec.is_swarm:
-            draws = format_count(spec.verification.num_audits, "random audit")
-            lag = spec.verification.lag
-            audited = f"Each slot gets about {draws}, within {format_count(lag, 'round')} of the payment"
+        if spec.round_kind.holds_pay:
+            audits = format_count(count_samples(spec, spec.parallelism.replicas), "audit")
+            audited = f"Pay is held until a random sample of its steps has passed, which takes about {audits} in all"
+        else:
+            percent = min(99, max(1, round(100 * audited_share(spec))))
+            audited = f"About {percent} % of the steps are audited"
         sentences = [f"{audited}. That deters skipped work, but a backdoor could slip through without `--audit all`."]
     court = market.describe_court(spec)
     num_judges = min(len(list_able_judges(in_class, court)) for in_class in spec.by_class)

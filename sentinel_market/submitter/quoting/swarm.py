@@ -9,22 +9,17 @@ from statistics import median_high
 from typing import Final
 
 from sentinel_market.engine.config.spec import ComputeClass, GradientBits, TrainSpec
-from sentinel_market.node.estimates.deterrence import (
-    count_deterring_audits,
-    judging_seconds,
-    max_lag,
-    relies_on_slash,
-)
+from sentinel_market.node.estimates.judges import judging_seconds
 from sentinel_market.node.estimates.machines import find_missed_round, find_worker_shortage, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload
-from sentinel_market.protocol.job import JobSpec, VerificationSection
+from sentinel_market.protocol.costs.review import pool_needs_judges
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, MAX_ROUND_SECONDS, REPLAY_SHARE, max_round_seconds
 from sentinel_market.protocol.listing import Machine
-from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
-from sentinel_market.submitter.quoting.pricing import plan_terms, worker_price
+from sentinel_market.submitter.quoting.pricing import worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.hyperparameters import MIN_SWARM_ROUNDS
 from sentinel_market.utils.errors import SpecError
@@ -44,7 +39,7 @@ _ROUND_MARGIN: Final = 1.25
 If a worker is missing, the others wait until that limit.
 """
 _TOLERANCE: Final = 1.01
-"""A shorter round or lag is preferred if the job takes at most this many times as long."""
+"""A shorter round is preferred if the job takes at most this many times as long."""
 _MAX_BITS_SLOWDOWN: Final = 1.02
 """Updates have 8 bits if that makes a round at most this many times as long as with 4."""
 _MAX_PRICE_FACTOR: Final = 3
@@ -62,7 +57,7 @@ def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWo
 
 
 def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobSpec:
-    """Return the job file with the time of its rounds. `fit_audits` chooses its audits."""
+    """Return the job file with the time of its rounds. `fit_samples` completes its audits."""
     assert isinstance(workload, SwarmWorkload)
     training = spec.training
     if not training.has_local_steps:
@@ -95,39 +90,11 @@ def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
     return replace(plan, workers=workers)
 
 
-def fit_audits(request: JobRequest, plan: JobPlan) -> JobPlan:
-    """Return the plan with the lag and the draws for its stake. Raises ConfigError if its terms are out of bounds."""
-    staked_steps = []  # The stake in steps of pay, from each iteration. Using the minimum makes the loop end.
-    while True:
-        # Workers are paid while they wait, so more audits raise the price, which may call for more audits.
-        terms = plan_terms(plan, request.options, request.market)
-        staked_steps.append(terms.stake // terms.highest_price)
-        spec = _choose_audits(request, plan.workload, plan.spec, staked_steps=min(staked_steps))
-        if spec == plan.spec:
-            return plan
-        plan = replace(plan, spec=spec)
-
-
-def _choose_audits(request: JobRequest, workload: JobWorkload, job: JobSpec, *, staked_steps: int) -> JobSpec:
-    """Return the job with the fastest lag, and the fewest draws that deter if the stake is the pay of these steps.
-
-    A longer lag evens out the verifier's load, but lets a cheat earn more, and so needs more draws.
-    """
-    options = request.options
-    fully_audited = replace(job, verification=VerificationSection(audit="all"))
-    if audit_rate(job) == 1:  # If every update is replayed anyway, that should keep false ones out of the model.
-        return fully_audited
-    if options.num_audits is not None:
-        return job
-    choices = {}
-    for lag in range(1, max(1, max_lag(job, request.market.slashable_period)) + 1):
-        needed = count_deterring_audits(replace(job, verification=VerificationSection(lag=lag)), staked_steps, 1)
-        if needed is not None:
-            choice = replace(job, verification=VerificationSection(lag=lag, num_audits=needed))
-            choices[choice] = workload.training_seconds(choice)
-    if not choices:  # If the user's own stake is the cause, the planner refuses the job and says so.
-        return job if options.stake else fully_audited
-    return _first_fast_choice(choices)
+def fit_samples(workload: JobWorkload, job: JobSpec) -> JobSpec:
+    """Return the job whose records close as many samples as the verifier replays in a round, up to one per slot."""
+    assert isinstance(workload, SwarmWorkload)
+    count = min(workload.count_fitting_samples(job), job.num_slots)
+    return replace(job, verification=replace(job.verification, samples_per_record=count))
 
 
 def _first_fast_choice(seconds: dict[JobSpec, float]) -> JobSpec:
@@ -160,10 +127,10 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     options = request.options
 
     def draft(local_steps: int) -> tuple[JobSpec, float]:
-        """Return a job and its seconds for each sequence, with the default stake of a slot's pay."""
+        """Return a job and its seconds for each sequence."""
         fitted = replace(workload, local_steps=local_steps)
         job = add_rounds(fitted, _draft_spec(replace(request, lengths=None), compute_class, fitted), options)
-        job = _choose_audits(request, fitted, job, staked_steps=job.training.steps // options.replicas)
+        job = fit_samples(fitted, job)
         return job, fitted.training_seconds(job) / (job.training.steps * job.training.batch_size)
 
     choices: dict[JobSpec, float] = {}
@@ -183,7 +150,7 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
             job, sequence_seconds = draft(_MAX_PACE * steps)
             fitted = replace(workload, local_steps=job.training.local_steps)
             # The first choice stays even if it is too long, so that the planner's refusal names the true obstacle.
-            if choices and not _can_replay(fitted, job, request.market.slashable_period):
+            if choices and not _can_replay(request, fitted, job):
                 break
             choices[job] = sequence_seconds
             if steps == max_steps or (seconds >= MAX_ROUND_SECONDS and _hides_exchange(fitted, job)):
@@ -204,11 +171,13 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     return _first_fast_choice(choices).training.local_steps if choices else _MAX_PACE
 
 
-def _can_replay(workload: JobWorkload, job: JobSpec, slashable_period: int) -> bool:
-    """Return whether the workload's verifier audits an update in time, and could judge a report in time."""
+def _can_replay(request: JobRequest, workload: JobWorkload, job: JobSpec) -> bool:
+    """Return whether the workload's verifier audits an update in time, and could judge a pool's report in time."""
     if workload.update_audit_seconds(job.training) > job.max_wait_seconds:
         return False
-    return not relies_on_slash(job) or judging_seconds(workload, job) <= REPLAY_SHARE * slashable_period
+    if request.options.crowdfund and pool_needs_judges(job):
+        return judging_seconds(workload, job) <= REPLAY_SHARE * request.market.slashable_period
+    return True
 
 
 def _hides_exchange(workload: SwarmWorkload, job: JobSpec) -> bool:

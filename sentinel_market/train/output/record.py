@@ -138,6 +138,7 @@ class RunRecord(BaseModel):
         last_reward: The same for the last step.
         validation: The evaluations on the validation data, oldest first.
         best_steps: The steps of the checkpoint in the subfolder `best`, if there is one.
+        continues_from_best: Whether this checkpoint is not to be trusted, so that a continued run takes `best`.
         merged: Whether the adapter is merged into the base model.
         provenance: More rows for the table of the model card, by title.
         warnings: The sentences that a user must read before using the model.
@@ -159,6 +160,7 @@ class RunRecord(BaseModel):
     validation: tuple[ValidationPoint, ...] = ()
     metrics: tuple[TaskMetric, ...] = ()
     best_steps: int | None = None
+    continues_from_best: Annotated[bool, _OMIT_UNSET] = False
     merged: bool = False
     provenance: dict[str, str] = {}
     warnings: tuple[str, ...] = ()

@@ -48,7 +48,7 @@ def list_result_warnings(record: RunRecord, metrics: Mapping[int, StepMetrics]) 
     num_left_out = sum(values.get(LEFT_OUT_UPDATES, 0) for values in metrics.values())
     if num_left_out:
         updates = format_count(round(num_left_out), "update")
-        warnings.append(f"Up to step {record.end.steps}, the run left out {updates} that raised the loss.")
+        warnings.append(f"Up to step {record.end.steps}, the run left out {updates} that failed the loss check.")
     before = record.validation_before
     after = record.validation_after
     if after.value is not None and after.merit < before.merit:

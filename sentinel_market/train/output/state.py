@@ -48,6 +48,7 @@ class RunState(BaseModel):
         checkpoint: The digest of the manifest of the checkpoint after `steps`, or None before the first step.
         metrics: The metrics of each step, or of each round of a swarm. See `LocalRun.metrics`.
         sampled_step: In GRPO, the last step whose rollouts were saved, or 0.
+        start_rows: See `DeviceTrainer`.
         result_names: The entries of the output folder that belong to a result of this run, and not to the user.
     """
 
@@ -61,6 +62,7 @@ class RunState(BaseModel):
     metrics: dict[int, StepMetrics]
     validation: tuple[ValidationPoint, ...]
     sampled_step: int
+    start_rows: int | None = None
     result_names: tuple[str, ...]
 
     @property

@@ -69,12 +69,16 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
     """Read the checkpoint of a result folder.
 
     Args:
-        best: Take the checkpoint with the best validation result instead of the last one.
+        best: Take the checkpoint with the best validation result instead of the last one. After a run whose last
+            checkpoint is not to be trusted, that is the default.
 
     Raises:
         ConfigError: The folder is damaged, or the base model's folder has changed.
     """
-    if best and read_record(folder).has_best:
+    last = read_record(folder)
+    if last.continues_from_best and not last.has_best:
+        raise ConfigError(f"the run in {folder} is no success, and its best checkpoint is missing; get it again")
+    if (best or last.continues_from_best) and last.has_best:
         folder = folder / BEST_FOLDER
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)

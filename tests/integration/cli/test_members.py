@@ -135,6 +135,7 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
         "0.50 TEST an hour",
         "up to 7.00 TEST",
         "3 GB",
+        "a tenth of the job or 3 days",
         "--burn-in 10",
         market.net.reader.registry.owner(),
     ):
@@ -271,14 +272,14 @@ def test_without_a_faucet_it_says_what_to_send(start_market: StartMarket, member
     market = start_market(faucet=False)
     output = member("join", market.line(), code=2).output
     status = member.status()
-    assert "send 20 TEST and " in output
+    assert "send 50 TEST and " in output
     assert status["account"] in output
     assert status["hot"] in output
     assert "That is LOW" in member("status").output
     assert "no faucet" in member("network", "faucet", "worker", code=2).output
 
     market.net.chain.fund(
-        market.network, gas=[status["account"], status["hot"]], amounts={status["account"]: 50 * UNIT}
+        market.network, gas=[status["account"], status["hot"]], amounts={status["account"]: 100 * UNIT}
     )
     assert "add --yes" in member("join", market.line(), code=2).output
     assert member.status()["free_stake"] == "0"

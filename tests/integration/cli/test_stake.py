@@ -10,7 +10,9 @@ import pytest
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys import Keystore
-from testbed.jobs_on_chain import close_round, post_job
+from sentinel_market.protocol.market import GAP
+from sentinel_market.protocol.settlement import Outcome
+from testbed.jobs_on_chain import close_round, post_job, settle_sample
 from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from tests.support.command_line import PASSWORD, CommandLine
 
@@ -105,7 +107,7 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
     job_id = post_job(net, alice, [verifier], verifier_price=0)
     claim = alice.chain.market.claim_slot(job_id, 0, alice.account)
     (reservation,) = sentinel.json("status", "alice")[0]["reservations"]
-    assert reservation == {"job": 1, "slot": 0, "amount": str(2 * UNIT), "deposit": str(UNIT // 100)}
+    assert reservation == {"job": 1, "slots": [0], "amount": str(2 * UNIT), "deposit": str(UNIT // 100)}
     assert sentinel.json("stake", "unbond", "alice", "all")["unbonding"] == str(UNIT)
     assert "nothing to unbond" in sentinel("stake", "unbond", "alice", "all", code=2).output
 
@@ -118,3 +120,30 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
     net.advance_time(net.reader.deployment.slashable_period)
     sentinel("stake", "withdraw", "alice")
     assert net.reader.token.balance_of(savings) == 401 * UNIT // 100
+
+
+def test_held_pay_keeps_the_stake_reserved_after_leaving(sentinel: CommandLine, net: TestNetwork) -> None:
+    sentinel("stake", "add", "alice", 2)
+    alice, verifier = open_alice(sentinel, net), net.verifier()
+    job_id = post_job(net, net.party(), [verifier], replicas=2, steps=100)
+    lease = alice.chain.market.claim_slot(job_id, 0, alice.account)
+    close_round(job_id, [verifier], lease, 10, roster=(lease, GAP), cursors=(10, 0))
+    settle_sample(job_id, [verifier], 1)
+    close_round(job_id, [verifier], lease, 5, roster=(lease, GAP), cursors=(15, 0))
+    alice.chain.market.leave_slot(job_id, lease)
+
+    (pay,) = sentinel.json("status", "alice")[0]["pay"]
+    assert (pay["released"], pay["held"], pay["is_late"]) == (str(UNIT), str(UNIT // 2), False)
+    text = " ".join(sentinel("status", "alice").output.split())
+    assert "is expected in" in text
+    assert "until its held pay is settled" in text
+    assert "nothing to unbond" in sentinel("stake", "unbond", "alice", "all", code=2).output
+    assert "reserved by jobs" in sentinel("send", "all", new_key().address, "--yes").output
+
+    net.advance_time(3 * 86_400)
+    assert sentinel.json("status", "alice")[0]["pay"][0]["is_late"]
+    settle_sample(job_id, [verifier], 2, Outcome.FAILED)
+    assert "at the latest" in " ".join(sentinel("status", "alice").output.split())
+    net.advance_time(net.reader.deployment.slashable_period)
+    account = sentinel.json("stake", "unbond", "alice", "all")
+    assert (account["unbonding"], account["pay"][0]["frozen"]) == (str(2 * UNIT), str(UNIT // 2))

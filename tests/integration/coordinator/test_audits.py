@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import pytest
 from sqlalchemy import update
@@ -13,12 +12,10 @@ from sentinel_market.coordinator.database import messages
 from sentinel_market.coordinator.database.tables import MESSAGES
 from sentinel_market.coordinator.services.audits import RECENT_SECONDS, AuditService
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
-from sentinel_market.protocol.messages import LinkMessage
-from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.ledger import AuditTally
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator, index_all_blocks
-from testbed.jobs_on_chain import make_report, send_record, slash
+from testbed.jobs_on_chain import send_record
 from tests.integration.coordinator.support import AUDIT_KEY, Parties, Server, get_status, wait_until
 from tests.integration.coordinator.test_page import get_json
 
@@ -35,16 +32,16 @@ def server(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 class AuditedJob:
     """A job of one slot. Its first verifier proves each step, and its second none. `count` has its own service."""
 
-    def __init__(self, parties: Parties, server: Server, **shape: int) -> None:
+    def __init__(self, parties: Parties, server: Server) -> None:
         self.server = server
         self.honest, self.lazy = parties.verifiers
         self.worker = parties.workers[0]
-        self.posted = parties.post_job(**shape)
+        self.posted = parties.post_job()
         self.number = self.posted.read().number
         server.client(parties.submitter).put_job_file(self.posted.id, self.posted.spec.to_bytes())
         self.roster = [self.posted.claim(self.worker, 0)]
         self.coordinator = server.running.app.state.coordinator
-        self.service = AuditService(self.coordinator.database, self.coordinator.history)
+        self.service = AuditService(self.coordinator.database, self.coordinator.history, parties.net.reader)
 
     def pay(self, *cursors: int) -> None:
         """Record each of these steps in a round of its own."""
@@ -106,21 +103,6 @@ def test_each_record_counts_once_until_a_week_after_the_end(job: AuditedJob) -> 
     assert job.count(seconds_later=2 * RECENT_SECONDS) is None
 
 
-def test_a_swarms_verifier_owes_a_whole_record_until_its_own_link_arrives(parties: Parties, server: Server) -> None:
-    job = AuditedJob(parties, server, replicas=2, steps=2000)
-    job.posted.close_round(cursor=1, roster=job.roster)
-    assert job.count().owed == 1
-
-    record = job.coordinator.history.list_rounds(job.posted.id, limit=1)[0]
-    draw = partial(list_draws, job.posted.spec, record, record.block_hash, roster=(), verifier=job.lazy.account)
-    link = next(link for link in (f"{seed:064x}" for seed in range(100)) if not draw(link=link))
-    message = LinkMessage(job=job.posted.id, verifier=job.lazy.account, number=2, link=link)
-
-    assert get_status(server.post, job.honest, message) == 403
-    assert get_status(server.post, job.lazy, message) == 200
-    assert job.count().owed == 0
-
-
 def test_a_job_has_no_tally_while_its_stored_proofs_are_read(job: AuditedJob, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "MAX_PAGE_MESSAGES", 1)
     job.pay(0, 1)
@@ -147,20 +129,6 @@ def test_a_record_with_unfit_cursors_is_owed_too(job: AuditedJob) -> None:
         record = job.posted.build_record(cursor=cursor, roster=job.roster)
         send_record(job.posted.read(), replace(record, cursors=unfit), [job.honest, job.lazy])
     assert job.count().owed == 2
-
-
-def test_a_slash_convicts_and_a_burnt_deposit_only_with_two_signatures(parties: Parties, job: AuditedJob) -> None:
-    job.pay(0)
-    job.posted.close_round(cursor=1, dropped=job.roster)  # It was paid, so it keeps its deposit.
-    burnt = job.posted.claim(parties.workers[1], 0)
-    job.posted.close_round(cursor=1, dropped=[burnt])
-    slashed = job.posted.claim(parties.workers[2], 0)
-    slash(make_report(job.posted.id, job.honest, slashed), job.honest, [parties.judge])
-    index_all_blocks(job.coordinator.indexer)
-
-    state, history = job.posted.read(), job.coordinator.history
-    assert history.list_convicted(state) == {burnt, slashed}
-    assert history.list_convicted(replace(state, terms=replace(state.terms, threshold=1))) == {slashed}
 
 
 def test_a_reorganization_takes_back_owed_audits(parties: Parties, job: AuditedJob) -> None:

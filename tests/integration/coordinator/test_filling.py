@@ -26,7 +26,7 @@ from tests.integration.coordinator.support import Parties, PostedJob, Server, ge
 pytestmark = pytest.mark.chain
 StartServer = Callable[..., Server]
 MB = 10**6
-ONE_BASE_UNIT = {"steps": 1, "terms": {"verifier_price": 0, "opening_price": 1, "highest_price": 1}}
+ONE_BASE_UNIT = {"steps": 1, "terms": {"verifier_price": 0, "price": 1}}
 
 
 def upload(client: CoordinatorClient, job: PostedJob, size: int) -> int:

@@ -7,9 +7,9 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from sentinel_market.protocol.costs.fees import record_cost
+from sentinel_market.protocol.costs.fees import record_cost, samples_cost
 from sentinel_market.protocol.market import GAP
-from testbed.jobs_on_chain import send_record
+from testbed.jobs_on_chain import send_record, settle_sample
 from testbed.localnet import LocalNet
 from tests.integration.coordinator.support import Parties
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.chain
 
 
 @pytest.mark.parametrize(("num_slots", "num_staffed", "num_verifiers"), [(1, 1, 1), (6, 6, 2), (176, 1, 1)])
-def test_the_estimate_covers_a_record_that_pays_new_workers(
+def test_the_estimate_covers_a_record_of_new_workers_with_its_settlements(
     localnet: LocalNet, parties: Parties, num_slots: int, num_staffed: int, num_verifiers: int
 ) -> None:
     job = replace(parties, verifiers=parties.verifiers[:num_verifiers]).post_job(replicas=num_slots)
@@ -28,7 +28,20 @@ def test_the_estimate_covers_a_record_that_pays_new_workers(
     record = replace(record, roster=(*roster, *[GAP] * num_vacant), cursors=(1,) * num_staffed + (0,) * num_vacant)
     send_record(job.read(), record, job.parties.verifiers)
 
-    params = [hex(job.read().newest_record_block), False]
-    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": params}
-    used = int(httpx.post(localnet.url, json=request, trust_env=False, timeout=60).json()["result"]["gasUsed"], 16)
-    assert used <= record_cost(job.spec, num_verifiers, gas_price=1_000_000, num_staffed=num_staffed) <= 2 * used
+    used = read_gas(localnet, job.read().newest_record_block)
+    estimate = record_cost(job.spec, num_verifiers, gas_price=1_000_000, num_staffed=num_staffed)
+    if job.spec.is_swarm:
+        # The record has opened a sample for each worker, which the job's end closes.
+        ended = job.read()
+        last = replace(record, parent=ended.newest_record, work=(), roster=(GAP,) * num_slots, last=True)
+        send_record(ended, last, job.parties.verifiers)
+        for number in range(1, num_staffed + 1):
+            block = settle_sample(ended.id, job.parties.verifiers, number)
+            used += read_gas(localnet, block)
+        estimate += samples_cost(num_staffed, num_verifiers, gas_price=1_000_000)
+    assert used <= estimate <= 2 * used
+
+
+def read_gas(localnet: LocalNet, block: int) -> int:
+    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": [hex(block), False]}
+    return int(httpx.post(localnet.url, json=request, trust_env=False, timeout=60).json()["result"]["gasUsed"], 16)

@@ -31,7 +31,7 @@ PRICE = 20 * UNIT + 1
 
 @dataclass(frozen=True, kw_only=True)
 class Past:
-    """In job 1, `honest` did 3 and 4 steps. In job 2, `cheat` did 2 unpaid ones, and was dropped and slashed."""
+    """In job 1, `honest` did 3 and 4 steps. In job 2, `cheat` did 2, and was dropped and slashed."""
 
     net: TestNetwork
     submitter: Party
@@ -58,12 +58,12 @@ def past(localnet: LocalNet) -> Past:
     net = localnet.deploy()
     submitter, verifier, judge = net.party(), net.verifier(), net.verifier()
     honest, cheat = net.party(10 * UNIT), net.party(10 * UNIT)
-    first = post_job(net, submitter, [verifier], opening_price=PRICE, highest_price=PRICE, start_fee=5)
+    first = post_job(net, submitter, [verifier], price=PRICE, start_fee=5)
     claim = honest.chain.market.claim_slot(first, 0, honest.account)
     close_round(first, [verifier], claim, 3)
     close_round(first, [verifier], claim, 4, last=True)
     submitter.cold_chain.market.refund_job(first)
-    second = post_job(net, submitter, [verifier], opening_price=0, highest_price=1, auction_period=3600)
+    second = post_job(net, submitter, [verifier], price=1)
     claim = cheat.chain.market.claim_slot(second, 0, cheat.account)
     close_round(second, [verifier], claim, 2, dropped=(claim,), faulty=(claim,), cursors=(2**32 - 1,))
     case = slash(make_report(second, verifier, claim), verifier, [judge])

@@ -89,14 +89,14 @@ def test_a_run_is_shown_from_its_funding_to_its_model(parties: Parties, server: 
 
 def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> None:
     verifier = parties.verifiers[0]
-    number = open_run(parties, storage_fee=5 * UNIT, opening_price=10**6, highest_price=10**6)
+    number = open_run(parties, storage_fee=5 * UNIT, price=10**6)
     assert get_json(server, f"runs/{number}")["prices"] == []
     server.client(verifier).put_listing(make_listing(verifier.account, "verifier"))
     wait_until(lambda: get_json(server, f"runs/{number}")["prices"])
     view = get_json(server, f"runs/{number}")
     prices = {price.pop("name"): price for price in view["prices"]}
     usual = show_amount(0)
-    assert prices["storage fee"] == {"offered": "5.00 TEST", "usual": usual, "is_high": True, "is_refundable": False}
+    assert prices["storage fee"] == {"offered": "5.00 TEST", "usual": usual, "is_high": True, "is_refundable": True}
     assert (prices["workers"]["is_high"], prices["workers"]["is_refundable"]) == (False, True)
     assert view["limits"] == list(BACKER_LIMITS)
 

@@ -155,4 +155,4 @@ def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(pa
     ]
     assert [(slot["slot"], slot["state"]) for (slot,) in view["grid"][1:]] == [(1, "vacant"), (2, "joining")]
     assert [finding["step"] for finding in view["findings"]] == [14]
-    assert view["swarm_rounds"][1]["paid_steps"] == {"0": 4, "1": 0}
+    assert view["swarm_rounds"][1]["recorded_steps"] == {"0": 4, "1": 0}

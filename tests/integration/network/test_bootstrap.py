@@ -11,7 +11,7 @@ from web3.eth import Eth
 from sentinel_market.cli.membership.status import read_status
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.plan import TransactionPlan
-from sentinel_market.network.hosting.bootstrap import Bootstrapper
+from sentinel_market.network.hosting.bootstrap import _DEPLOYMENT_GAS, Bootstrapper
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.utils.errors import ChainMismatchError
@@ -42,3 +42,10 @@ def test_the_verifiers_of_a_new_network_are_not_low_on_gas(bootstrapper, localne
     with closing(ChainClient.connect(network)) as chain:
         statuses = read_status(chain, load_settings(), [first, second])
     assert [status.low_on_gas for status in statuses] == [(), (second,)]
+
+
+def test_the_requested_gas_covers_the_deployment(bootstrapper, localnet):
+    localnet.chain.give_gas(bootstrapper.identities["operator"].account)
+    plan = TransactionPlan()
+    bootstrapper.deploy(plan)
+    assert sum(transaction.gas for transaction in plan.transactions) <= _DEPLOYMENT_GAS

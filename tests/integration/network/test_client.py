@@ -55,7 +55,7 @@ def test_missing_gas_is_named_with_the_way_out(net: TestNetwork) -> None:
         ({"deadline": 60}, "deadline is 60, but"),
         ({"threshold": 2}, "threshold is 2, but"),
         (
-            {"highest_price": 10**6 * UNIT},
+            {"price": 10**6 * UNIT},
             r"cannot post the job \w+: this needs 10200000.102 TEST, and 0x\w+ has 10000 TEST",
         ),
     ],

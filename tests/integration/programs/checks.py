@@ -11,6 +11,7 @@ from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch, training_config
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.claims import StepClaim
@@ -52,6 +53,9 @@ def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) 
     assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
 
     steps, job = sum(records[-1].cursors), market.job(records[-1].job)
+    if spec.is_swarm:
+        job = market.wait_for_settlement(job.id)
+    assert job.payroll.steps == StepTotals(released=steps * len(stages))
     steps_by_stage: Counter[int] = Counter()
     for record in records:
         for work in record.work:

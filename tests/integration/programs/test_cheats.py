@@ -24,6 +24,7 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
     sign_message,
 )
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.utils.blobs import digest_blob
@@ -194,7 +195,7 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
 
 @pytest.mark.live
 @pytest.mark.usefixtures("full_first_round")
-def test_a_verifier_that_stops_with_open_draws_finishes_them_after_the_refund(
+def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
     market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Liar(StageTrainer):
@@ -204,21 +205,25 @@ def test_a_verifier_that_stops_with_open_draws_finishes_them_after_the_refund(
     def never_finish(*_: Any, cancelled: Any) -> None:
         cancelled.wait()
 
-    spec = make_spec(model, steps=8, replicas=2, local_steps=2, eval_sequences=0)  # Every update is drawn.
-    spec = replace(spec, verification=replace(spec.verification, lag=2))
-    monkeypatch.setattr("verifier.audits.draws.find_false_claim", never_finish)
+    spec = make_spec(model, steps=8, replicas=2, local_steps=2, eval_sequences=0)
+    # Each update is a sample of its own.
+    spec = replace(spec, verification=replace(spec.verification, samples_per_record=2))
+    monkeypatch.setattr("verifier.audits.auditor.find_false_claim", never_finish)
     verifier = market.start_verifier()
     job_id = market.post(spec, [verifier.party])
     cheat = market.start_worker(slot=0, trainer=Liar).party
-    market.start_worker(slot=1)
+    honest = market.start_worker(slot=1).party
     market.wait_for_end(job_id)
     verifier.stop()
     market.submitter.chain.market.refund_job(job_id)
+    assert market.job(job_id).payroll.steps == StepTotals(held=8)
 
-    monkeypatch.setattr("verifier.audits.draws.find_false_claim", find_false_claim)
+    monkeypatch.setattr("verifier.audits.auditor.find_false_claim", find_false_claim)
     market.start(verifier.party, lambda participant: serve(participant, open_policy()))
     market.start_verifier()  # The judge.
 
     market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
     market.wait_until(lambda: not (verifier.participant.directory / job_id).exists())
     assert sum(bool(proof.message.signature) for proof in market.messages(job_id, AuditMessage)) == 3
+    assert market.chain.market.get_position(job_id, honest.account).steps == StepTotals(released=4)
+    assert market.chain.market.get_position(job_id, cheat.account).steps == StepTotals(released=2, returned=2)

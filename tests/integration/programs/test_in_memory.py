@@ -13,16 +13,32 @@ import pytest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
-from sentinel_market.protocol.market import MAX_IDLE_SECONDS, Report, RoundRecord
+from sentinel_market.protocol.market import MAX_IDLE_SECONDS, LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import CASES_TOPIC, VERDICTS_TOPIC, ReportMessage, sign_message
+from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS, Outcome, StepTotals
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import MalformedError, TransactionRejectedError
+from sentinel_market.utils.errors import MalformedError
 from testbed.in_memory import JOB, MIN_HOLD_SECONDS
 from testbed.jobs_on_chain import make_acceptance, make_record
+from testbed.localnet import LocalNet
 from testbed.market import make_spec, run_market
 from testbed.scripted_job import FIRST, ScriptedJob
+from tests.support.twin_chains import (
+    DEPOSIT,
+    GRACE_SECONDS,
+    HOLD_SECONDS,
+    PRICE,
+    SLASHABLE_SECONDS,
+    STAKE,
+    RandomPlayer,
+    TwinChains,
+    find_error,
+    open_twins,
+)
 
 pytestmark = pytest.mark.chain
+
+SECOND = LeaseId(1, 1)
 
 
 @pytest.fixture(params=["real", "in memory"])
@@ -31,7 +47,9 @@ def posted(request: pytest.FixtureRequest, model: ModelSection, tmp_path: Path) 
     if request.param == "in memory":
         job = ScriptedJob(model, tmp_path, num_verifiers=2)
         controls = {"close": job.chain.close_job, "wait": job.clock.advance, "lose_storage": job.storage.lose}
-        yield SimpleNamespace(id=JOB, verifiers=job.parties, worker=job.add_participant(), **controls)
+        worker = job.add_participant()
+        job.chain.add_stake(job.chain.terms.stake, account=worker.account)  # It outlasts some burnt deposits.
+        yield SimpleNamespace(id=JOB, verifiers=job.parties, worker=worker, **controls)
         return
     with run_market(request.getfixturevalue("localnet"), tmp_path, min_hold_period=MIN_HOLD_SECONDS) as market:
         parties = sorted((market.verifier() for _ in range(2)), key=lambda party: party.account.lower())
@@ -46,12 +64,12 @@ def posted(request: pytest.FixtureRequest, model: ModelSection, tmp_path: Path) 
         )
 
 
-def find_error(function: Any, *args: Any) -> str | None:
-    try:
-        function(*args)
-    except TransactionRejectedError as error:
-        return error.name
-    return None
+@pytest.fixture
+def twins(localnet: LocalNet) -> Iterator[TwinChains]:
+    """Both chains at once. A test reads the one in memory, and the fixture compares all views at the end."""
+    with open_twins(localnet) as both:
+        yield both
+        both.compare_all()
 
 
 def send(posted: SimpleNamespace, record: RoundRecord, *, num_signers: int = 2) -> str | None:
@@ -86,7 +104,7 @@ def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
     assert job.slots[0].newest.dropped
     assert job.recorded_steps == 3
     assert job.rounds == 2
-    assert first.earned == 3 * first.price
+    assert first.earned == 3 * job.terms.price
     assert first.key == posted.worker.key.address
     assert not first.dropped
     assert market.list_records(job, after=record.parent) == [record]
@@ -133,6 +151,114 @@ def test_a_job_without_workers_closes_after_a_day(posted: SimpleNamespace) -> No
     job = market.get_job(job_id)
     assert job.is_closed
     assert job.closes_for_lack_of_workers
+
+
+def start_swarm(twins: TwinChains, workers: list[str], **terms: Any) -> str:
+    job_id = twins.post(**terms)
+    assert twins.record(job_id, {}) is None
+    for slot, worker in enumerate(workers):
+        assert twins.claim(job_id, slot, worker) is None
+    return job_id
+
+
+def test_pay_is_held_until_its_sample_is_settled_also_after_a_refund(twins: TwinChains) -> None:
+    honest, other = workers = twins.add_workers(2)
+    job_id, books = start_swarm(twins, workers), twins.memory.books
+    twins.record(job_id, {FIRST: 5, SECOND: 4})
+    assert twins.settle(job_id, twins.list_samples(job_id)[0], Outcome.PASSED) == "SampleIsOpen"
+
+    # A tenth of the steps makes both samples ripe, but a record closes only one.
+    earlier = {chain: chain.market.get_job(job_id) for chain in (twins.real, twins.memory)}
+    twins.record(job_id, {FIRST: 1})
+    first, second = twins.list_samples(job_id)
+    assert (first.steps, first.last_round, second.is_closed) == (6, 3, False)
+    assert [chain.market.list_samples(job)[0].steps for chain, job in earlier.items()] == [5, 5]
+    assert books.balances[honest] == 0
+    assert twins.settle(job_id, first, Outcome.PASSED, signers=1) == "TooFewSignatures"
+    assert twins.settle(job_id, replace(first, worker=other), Outcome.PASSED) == "WrongSettlement"
+    assert [twins.settle(job_id, first, Outcome.PASSED) for _ in range(2)] == [None, "AlreadySettled"]
+    assert books.balances[honest] == 6 * PRICE
+
+    twins.record(job_id, {FIRST: 2, SECOND: 1})
+    twins.wait(MAX_SAMPLE_SECONDS)
+    twins.record(job_id, {SECOND: 3})
+    assert [sample.last_round for sample in twins.list_samples(job_id)] == [3, 4, 5, 0]
+    twins.close(job_id)
+    twins.wait(GRACE_SECONDS)
+    assert twins.refund(job_id) is None
+    assert twins.unbond(honest, 1) == "NotEnoughFreeStake"
+    outcomes = Outcome.FAILED, Outcome.PASSED, Outcome.SPOILED
+    for sample, outcome in zip(twins.list_samples(job_id)[1:], outcomes, strict=True):
+        assert twins.settle(job_id, sample, outcome) is None
+    assert twins.compare_job(job_id).payroll.steps == StepTotals(released=8, frozen=5, burnt=3)
+    assert [twins.unbond(worker, STAKE) for worker in workers] == [None, "NotEnoughFreeStake"]
+
+    twins.wait(SLASHABLE_SECONDS - 1)
+    assert twins.resolve(job_id, 2, release=False) == "TooEarlyToResolve"
+    twins.wait(1)
+    assert twins.resolve(job_id, 2, release=False) is None
+    assert [twins.refund(job_id) for _ in range(2)] == [None, "AlreadyRefunded"]
+    assert (books.net_gain(honest), books.net_gain(other), books.burnt, books.escrow) == (8 * PRICE, 0, 3 * PRICE, 0)
+
+
+def test_one_stake_stands_behind_all_leases_and_a_slash_takes_its_full_amount(twins: TwinChains) -> None:
+    (cheat,) = twins.add_workers(1)
+    job_id, other_job = start_swarm(twins, []), start_swarm(twins, [])
+    leases = [LeaseId(0, number) for number in range(1, 5)]
+    for lease in leases:
+        assert twins.claim(job_id, 0, cheat) is None
+        twins.wait(HOLD_SECONDS)
+        assert twins.leave(job_id, lease) is None
+        assert twins.claim(other_job, 0, cheat) == "NotEnoughFreeStake"
+    for lease in leases:
+        twins.record(job_id, {lease: 1}, dropped=(lease,), faulty=(lease,))
+    twins.wait(2 * SLASHABLE_SECONDS)
+
+    assert [twins.slash(job_id, lease) for lease in leases[:2]] == [None, "AlreadySlashed"]
+    assert [slash.amount for slash in twins.memory.slashes] == [STAKE // 2]
+    twins.record(job_id, {leases[-1]: 2})
+    assert twins.compare_job(job_id).payroll.steps == StepTotals(returned=6)
+
+
+def test_a_record_closes_the_samples_beyond_three_for_each_slot(
+    twins: TwinChains, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.network.chain.market.PAGE_SIZE", 3)
+    workers = twins.add_workers(7)
+    job_id = start_swarm(twins, [])
+    for number, worker in enumerate(workers, 1):
+        twins.claim(job_id, 0, worker)
+        twins.record(job_id, {LeaseId(0, number): 1}, dropped=(LeaseId(0, number),))
+
+    job, samples = twins.compare_job(job_id), twins.list_samples(job_id)
+    assert [(sample.is_closed, sample.is_excess) for sample in samples] == [(True, True)] + [(False, False)] * 6
+    assert twins.real.market.list_samples(job, 3) == samples[2:]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
+def test_random_moves_have_the_same_outcome_and_all_money_leaves_the_escrow(twins: TwinChains, seed: int) -> None:
+    twins.add_workers(2, 2 * STAKE + DEPOSIT)
+    twins.add_workers(3, 4 * STAKE)
+    pipelines = start_swarm(twins, [], stages=2, samples_per_record=1 + seed % 3)
+    other = start_swarm(twins, [], replicas=1 + seed % 2, stages=2 - seed % 2)
+    player = RandomPlayer(twins, seed)
+
+    for move in range(1, 151):
+        job_id = pipelines if move % 3 else other
+        player.play(job_id, may_end=move > 110)
+        twins.compare_job(job_id)
+        if move % 15 == 0:
+            twins.compare_all()
+
+    twins.compare_histories()
+    for job_id in (pipelines, other):
+        twins.close(job_id)
+        twins.wait(GRACE_SECONDS + SLASHABLE_SECONDS)
+        for sample in twins.list_samples(job_id):
+            twins.resolve(job_id, sample.number, release=sample.number % 2 == 0)
+        twins.refund(job_id)
+    assert twins.memory.books.escrow == 0
+    assert twins.outcomes["settle", None] > 0
 
 
 def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:

@@ -45,10 +45,7 @@ def make_policy(native: ComputeClass) -> JobPolicy:
     )
 
 
-def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
-    market: Market, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("verifier.audits.draws.list_draws", lambda _, record, *__, **___: record.work)
+def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(market: Market, tmp_path: Path) -> None:
     one_thread, two_threads = cpu_class(), native_class(Devices(), 2)
     native_cheat = market.start_worker(policy=make_policy(one_thread), trainer=LateCheat).party.account
     portable_cheat = market.start_worker(policy=make_policy(two_threads), trainer=LateCheat).party.account
@@ -63,7 +60,7 @@ def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
     market.net.chain.fund(network, gas=[account], amounts={account: 10 * UNIT})
 
     with Client(settings=settings) as client:
-        options = Options(replicas=3, local_steps=4, steps=600, batch_size=2, round_seconds=20)
+        options = Options(replicas=3, local_steps=4, steps=600, batch_size=2, round_seconds=20, audit="all")
         quote = client.quote(tiny_model(), chat_rows(40), options)
         assert quote.spec.classes == [one_thread, portable_class()]
         job = client.post(quote)
@@ -77,7 +74,7 @@ def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
         market.wait_until(lambda: len(market.chain.court.list_slashes(market.job(job_id))) == 2)
         market.wait_until(lambda: len(list_proven()) == 3)
         job.close()
-        market.wait_for_end(job_id)
+        market.wait_for_settlement(job_id)
         job.result(tmp_path / "result")
         history = job.history()
         portable = portable_class().id

@@ -32,7 +32,7 @@ def test_a_job_that_closes_after_the_claims_frees_the_stake_at_once(market: Mark
     spec, stake = make_spec(model, stages=2), 5 * STAKE
     with pytest.raises(TransactionRejectedError, match="stake"):
         market.post(spec, [verifier.party], stake=stake)
-    job_id = market.post(spec, [verifier.party], stake=stake, opening_price=UNIT, highest_price=UNIT)
+    job_id = market.post(spec, [verifier.party], stake=stake, price=UNIT)
     market.wait_until(lambda: market.chain.vault.get_account(worker.account).free_stake == 0)
     verifier.stop()
 

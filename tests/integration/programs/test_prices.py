@@ -36,7 +36,7 @@ def make_policy(hourly_price: int, **changes: Any) -> JobPolicy:
 
 
 @pytest.mark.live
-def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns(
+def test_a_worker_that_suits_the_terms_gets_the_slot_and_the_job_costs_its_quote(
     market: Market, tmp_path: Path
 ) -> None:
     cheap = market.start_worker(policy=make_policy(UNIT))
@@ -51,8 +51,7 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 
     with Client(settings=settings) as client:
-        # The auction is slow, so that the price does not depend on the speed of this machine.
-        quote = client.quote(tiny_model(), chat_rows(40), Options(steps=4, auction_seconds=86_400))
+        quote = client.quote(tiny_model(), chat_rows(40), Options(steps=4))
         posted = client.post(quote)
         list(posted.follow(0.3))
         job = posted.history().job
@@ -61,9 +60,9 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     assert holder is not None
     assert holder.worker == cheap.party.account
     asked = rates.step_price(UNIT, machines.worker_seconds(quote.spec, CPU))
-    assert asked == quote.terms.opening_price <= holder.price < asked * 1.01
-    assert job.paid == 4 * (holder.price + job.terms.verifier_price) + job.terms.start_fee < job.budget
-    assert market.chain.token.balance_of(account) == UNIT - job.paid - job.paid * 2 // 100
+    assert job.terms.price == quote.terms.price == int(1.25 * asked)
+    assert job.paid == 4 * (job.terms.price + job.terms.verifier_price) + job.terms.start_fee
+    assert market.chain.token.balance_of(account) == UNIT - job.paid - job.paid * 2 // 100 >= UNIT - quote.budget
 
     cheap.stop()
     # A listing that is not deleted stays for at least 90 more seconds.

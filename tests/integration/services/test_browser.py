@@ -27,10 +27,11 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import M, ReportMessage, Signed, ValidationLossMessage, VoteMessage, sign_message
 from sentinel_market.protocol.pool import Proposal
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import accept_job, make_report, send_record, slash
+from testbed.jobs_on_chain import accept_job, make_report, send_record, settle_sample, slash
 from testbed.localnet import UNIT, Party, run_localnet
 from testbed.machines import MACHINES
 from testbed.market import STAKE, Market, make_spec, run_market
@@ -67,8 +68,7 @@ SMALL_MODEL = ModelSection(
     layer_trained=61_000_000,
 )
 RUN_PRICES = {
-    "opening_price": UNIT // 500,
-    "highest_price": UNIT // 500,
+    "price": UNIT // 500,
     "verifier_price": UNIT // 1000,
     "start_fee": UNIT // 10,
     "storage_fee": 4 * UNIT,
@@ -162,7 +162,7 @@ def test_all_views_follow_a_live_network(
     large = replace(large, name="legal-summaries", compute_class=GPU_CLASS)
     # This verifier runs no program, because the job needs a GPU. The test acts for it.
     gpu_verifier = market.verifier()
-    accept_job(market.post(large, [gpu_verifier], opening_price=UNIT // 2000), [gpu_verifier])
+    accept_job(market.post(large, [gpu_verifier], price=UNIT // 2000), [gpu_verifier])
     honest = market.start_worker(job=1, slot=0, policy=replace(policy, name="attic-rig"))
     liar = lying_trainer("input_gradient", inflate, steps=range(24, 40))
     cheat = market.start_worker(job=1, slot=1, trainer=liar).party
@@ -203,7 +203,7 @@ def test_all_views_follow_a_live_network(
     browser.run("checkLayout", "jobs")
     browser.run("clickLink", "Older")
     browser.run("clickLink", "support-chats")
-    browser.run("waitForText", "40 of 40", "Finished")
+    browser.run("waitForText", "40 of 40", "Finished", "The job is a success")
     browser.run("clickLink", "Case ")
     browser.run("waitForText", "false result for step 25 of job 1", "1.00 TEST", "EMA check flagged", "countersigned")
     browser.run("checkLayout", "case", 1)
@@ -275,9 +275,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     market: Market, browser: Browser, *, stages: int, replicas: int, local_steps: int
 ) -> None:
     verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
-    spec = make_spec(
-        LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps, num_audits=8
-    )
+    spec = make_spec(LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps)
     job_id = market.post(spec, [verifier])
     record = accept_job(job_id, [verifier])
     holders = {
@@ -322,7 +320,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", f"{replicas} replicas", "Catching up", "Its replica was late", "Rejected and slashed")
     browser.run("waitForText", "Flagged", "left out", "Merged and audited", "% replayed by verifiers")
-    browser.run("waitForText", "overdue audits", "Not due yet", "computing", "waiting")
+    browser.run("waitForText", "Workers' pay", "Not due yet", "computing", "waiting")
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)
@@ -409,10 +407,18 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     play_rounds(market, job_id, verifier, holders)
     open_run("A base model for Swahili", "Most open models barely read Swahili. This one learns it first.", 70, 45, 30)
     open_run("Tiny Proofs 1B", "A small model of mathematical text, for research on reasoning.", 35, 20)
-    browser.run("waitForText", "of 16 slots", "4,710", "Time left", "old-miner")
+    for sample, outcome in enumerate((Outcome.PASSED, Outcome.PASSED, Outcome.FAILED), start=1):
+        settle_sample(job_id, [verifier], sample, outcome)
+    with market.connect(verifier) as client:
+        report = make_report(job_id, verifier, LeaseId(2, 1), evidence=client.put_blob(job_id, b"evidence"))
+        signature = verifier.key.sign(bytes.fromhex(market.chain.domain.report_digest(report))).hex()
+        message = ReportMessage(job=job_id, report=report, signature=signature)
+        client.post_message(job_id, sign_message(verifier.key, message).envelope)
+    browser.run("waitForText", "of 16 slots", "Time left", "old-miner", "Frozen", "overdue audits")
+    browser.run("waitForText", "No judge has ruled on 1 report")
     browser.run("checkLayout", "run", 1)
     browser.run("clickLink", "Job 1")
-    browser.run("waitForText", f"its organizer {organizer.account[:6]}", "Any backer can pull")
+    browser.run("waitForText", f"its organizer {organizer.account[:6]}", "Any backer can pull", "was frozen")
     browser.run("clickLink", "open run of pool 1")
     browser.run("clickLink", "install the client")
     browser.run("waitForText", "Open runs", "Tiny Proofs", "Swahili", "from 7 backers")
@@ -421,10 +427,14 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     job = market.job(job_id)
     last = replace(market.records(job_id)[-1], parent=job.newest_record, work=(), last=True)
     send_record(job, last, [verifier])
+    market.net.advance_time(2 * 86_400)
     browser.run("clickLink", "Get the model")
-    browser.run("waitForText", last.checkpoint, "sentinel job refund 1")
+    browser.run("waitForText", last.checkpoint, "sentinel job refund 1", "Settling", "no success", "pay is late")
     browser.run("checkLayout", "run-ended", 1)
     browser.run("copy", "downloads the model", "sentinel job pull 1 run-1")
+    browser.run("search", workers[0].account)
+    browser.run("waitForText", "Pay as a worker", "pay is late", "While pay is held")
+    browser.run("checkLayout", "account-held", 1)
     browser.run("assertNoProblems")
 
 

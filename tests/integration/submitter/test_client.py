@@ -153,7 +153,7 @@ def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_d
     assert MarketState.from_network(chain.network, chain.deployment) == replace(TEST_MARKET, **PRICES)
     verifiers = [sam.verifier, sam.add_verifier()]
     sam.publish(sam.market.party(), "worker")
-    quote = sam.quote(Options(num_verifiers=2, highest_price="0.0123456789", stages=2, deadline_hours=0.2))
+    quote = sam.quote(Options(num_verifiers=2, price="0.0123456789", stages=2, deadline_hours=0.2))
     job = sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget
     accept_job(job.history().job.id, verifiers)
@@ -266,7 +266,7 @@ def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter)
 
 
 def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
-    quote = sam.quote(Options(steps=100, highest_price="0.04"))
+    quote = sam.quote(Options(steps=100, price="0.04"))
     sam.coordinator.stop()
     with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError, match="Run the same command again"):
         patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)

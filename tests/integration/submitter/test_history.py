@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +15,10 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause, Trigger
-from sentinel_market.protocol.market import GAP, RoundRecord, Work
+from sentinel_market.protocol.market import GAP, RoundRecord
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     FindingMessage,
-    LinkMessage,
     Message,
     Reason,
     Signed,
@@ -43,11 +41,9 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, DivergedError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
-from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.proofs import make_proof
 from testbed.jobs_on_chain import accept_job, close_round, training_losses
 from testbed.localnet import Party
@@ -386,72 +382,6 @@ def test_a_job_that_ends_early_gets_the_best_checkpoint_on_which_its_verifiers_a
     assert record.validation_loss is None
 
 
-def test_a_swarms_result_names_each_draw_until_its_own_verifier_has_settled_it(
-    market: Market, base: ModelSection, tmp_path: Path
-) -> None:
-    script = ScriptedJob(market, base, replicas=2, local_steps=2, num_audits=3)  # Each update is drawn.
-    history, (first, second, third) = script.history, script.verifiers
-    update = script.update(0, 5)
-    script.record(2, work=(Work(slot=0, lease=1, steps=2, newest_update=update.digest),))
-    script.publish(first, make_proof(first.account, script.update(0, 6), AUDIT_KEY))  # This version is not paid.
-    script.prove(first, 0)
-    script.accuse(third, "it is false")
-    script.publish(third, make_proof(third.account, update, None))
-    history.refresh()
-
-    result = pull_result(history, tmp_path / "result", source=RunSources(model=base.name))
-
-    pending = {tally.verifier: tally.pending for tally in read_receipt(tmp_path / "result").audits}
-    assert pending == {first.account: 0, second.account: 1, third.account: 1}
-    assert "confirmed its recorded update 1." in result.warnings[0]
-    assert "lacks the proof of 2 audits" in result.warnings[1]
-    assert verify_result(tmp_path / "result", market.chain).confirmed_by_chain
-
-    script.prove(second, 0)
-    script.record(2, work=(), dropped=(script.lease,), faulty=(script.lease,))
-    history.refresh()
-
-    assert [tally.pending for tally in history.audits] == [0, 0, 0]
-    assert history.unaudited == []
-
-
-def test_a_swarms_receipt_keeps_the_links_and_fails_after_a_change_of_one(
-    market: Market, base: ModelSection, tmp_path: Path
-) -> None:
-    script = ScriptedJob(market, base, replicas=2, local_steps=2, num_audits=1)
-    folder, (honest, turncoat, silent) = tmp_path / "result", script.verifiers
-    script.record(2, work=(Work(slot=0, lease=1, steps=2, newest_update=script.update(0, 5).digest),))
-    script.history.refresh()
-    parent, record = script.history.records[-2:]
-    number, block_hash = len(script.history.records), script.history.block_hashes[-1]
-    for party in (honest, turncoat):
-        # Each reveals a link that draws nothing. The turncoat has committed to another chain.
-        draw = partial(
-            list_draws, script.history.spec, record, block_hash, roster=parent.roster, verifier=party.account
-        )
-        link = next(link for link in (f"{seed:064x}" for seed in range(100)) if not draw(link=link))
-        commitment = digest_blob(link.encode()) if party is honest else link
-        message = partial(LinkMessage, job=script.job_id, verifier=party.account)
-        script.publish(party, message(number=number - 1, link=commitment))
-        script.publish(party, message(number=number, link=link))
-    script.history.refresh()
-
-    pull_result(script.history, folder, source=RunSources(model=base.name))
-
-    receipt = read_receipt(folder)
-    owed = {tally.verifier: tally.owed for tally in receipt.audits}
-    assert owed == {honest.account: 0, turncoat.account: 1, silent.account: 1}
-    assert verify_result(folder, market.chain).confirmed_by_chain
-    first, second, _ = receipt.links
-    for links, problem in (
-        ((first, second.model_copy(update={"link": first.link})), "does not continue the hash chain"),
-        ((first,), "states other audits"),
-    ):
-        receipt.model_copy(update={"links": links}).write(folder)
-        forge_record(folder)
-        assert problem in " ".join(verify_result(folder, None).problems)
-
-
 def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
     script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -515,10 +445,7 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
         (make_proof(second.account, self_signed, AUDIT_KEY), "states other audits"),
     ):
         assert problem in forge(proofs=(kept, changed))
-    assert "one block hash for each record" in forge(block_hashes=())
-    assert "other records" in forge(script.market.chain, block_hashes=receipt.block_hashes[::-1])
     assert "other verifiers" in forge(script.market.chain, threshold=1)
-    assert "other convicted workers" in forge(script.market.chain, convicted=(script.lease,))
     assert "other settings" in forge(script.market.chain, allowed_workers=())
     assert "does not follow" in forge(domain=replace(receipt.domain, market="0x" + "aB" * 20))
     for unreadable in (

@@ -30,7 +30,7 @@ from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError, TransactionRejectedError
 from sentinel_market.utils.settings import load_settings
-from testbed.jobs_on_chain import accept_job, close_round
+from testbed.jobs_on_chain import accept_job, close_round, make_report, slash
 from testbed.localnet import UNIT, Party
 from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
 
@@ -155,7 +155,7 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
 
 def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> None:
     quote = organizer.quote(Options(**OPEN))
-    greedy = replace(quote.terms, highest_price=UNIT // 10, start_fee=UNIT, storage_fee=UNIT)
+    greedy = replace(quote.terms, price=UNIT // 10, start_fee=UNIT, storage_fee=UNIT)
     assert quote.pool is not None
     organizer.client.open_pool(replace(quote, terms=greedy, pool=replace(quote.pool, min_pledge=UNIT)))
     with as_backer(organizer):
@@ -167,7 +167,7 @@ def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> Non
         "start fees",
         "storage fee",
     ]
-    assert "fees of 2.00 TEST are never refunded" in review
+    assert "fees of 1.00 TEST are never refunded" in review
 
 
 def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Submitter) -> None:
@@ -236,6 +236,28 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
     assert market.chain.token.balance_of(account) == FUNDS - spent
     with pytest.raises(ConfigError, match="has paid for an identical job"):
         organizer.post(quote)
+
+
+def test_a_backer_gets_another_refund_when_held_pay_is_returned(organizer: Submitter) -> None:
+    judge = organizer.add_verifier()
+    verifiers = (organizer.verifier.account,)
+    quote = organizer.quote(Options(**OPEN, steps=4, replicas=2, local_steps=1, verifiers=verifiers))
+    organizer.client.open_pool(quote)
+    with as_backer(organizer) as backer:
+        sentinel("job", "pledge", "1", "5", "--yes")
+    job_id = organizer.post(quote).history().job.id
+    chain, verifier = organizer.market.chain, organizer.verifier
+    accept_job(job_id, [verifier])
+    lease = organizer.worker.chain.market.claim_slot(job_id, 0, organizer.worker.account)
+    close_round(job_id, [verifier], lease, 1, last=True)
+
+    with as_backer(organizer):
+        assert "job refund 1` again" in words(sentinel("job", "refund", "1"))
+        slash(make_report(job_id, verifier, lease), verifier, [judge])
+        assert "again" not in sentinel("job", "refund", "1")
+
+    spent = chain.market.get_job(job_id).spent(chain.deployment.coordinator_fee_bps)
+    assert chain.token.balance_of(backer) == FUNDS - spent
 
 
 def test_an_organizer_who_continues_at_its_own_cost_closes_the_pools_job(organizer: Submitter) -> None:

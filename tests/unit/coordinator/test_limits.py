@@ -24,20 +24,23 @@ from sentinel_market.protocol.costs.storage import (
     plan_storage,
 )
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.protocol.market import Report, RoundRecord, Work
+from sentinel_market.protocol.market import Report, RoundRecord, Settlement, Work
 from sentinel_market.protocol.messages import (
     MAX_EMA_POINTS,
     AllClearMessage,
     EmaHistory,
     FindingMessage,
     Reason,
+    RecordedStep,
     ReplayProof,
     ReportMessage,
     RulingMessage,
+    SettlementMessage,
     VoteMessage,
     encode_ema_value,
     sign_message,
 )
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.verification.proofs import make_proof
 from testbed.small_job import DIGEST, WORKER, make_spec, make_terms, make_update
@@ -69,7 +72,10 @@ def test_the_largest_message_of_each_kind_fits() -> None:
         update={"audit_key": ADDRESS, "metrics": metrics, "grad_norm": 2**53 - 1, "scores_signature": "0" * 130}
     )
     key = SigningKey(b"k" * 32)
+    recorded = RecordedStep(message=sign_message(key, update).envelope, tensors=DIGEST, round=10**9, sample=10**9)
+    settlement = Settlement(job=DIGEST, sample=10**9, worker=ADDRESS, steps=2**48 - 1, outcome=Outcome.FAILED)
     messages = [
+        SettlementMessage(job=DIGEST, settlement=settlement, signature="0" * 130, reason=SENTENCE),
         update,
         make_proof(ADDRESS, sign_message(key, update), key),
         AllClearMessage(job=DIGEST, parent=DIGEST, cursors=(2**32 - 1,) * 8),
@@ -81,7 +87,13 @@ def test_the_largest_message_of_each_kind_fits() -> None:
             ema=(ema.model_copy(update={"points": points[:1]}),) * MAX_EMA_POINTS,
         ),
         FindingMessage(
-            **step, trigger=Trigger.RANDOM_AUDIT, details=SENTENCE, reason=SENTENCE, evidence=DIGEST, ema=ema
+            **step,
+            trigger=Trigger.RANDOM_AUDIT,
+            details=SENTENCE,
+            reason=SENTENCE,
+            evidence=DIGEST,
+            ema=ema,
+            recorded=recorded,
         ),
         ReportMessage(job=DIGEST, report=report, signature="0" * 130),
         RulingMessage(

@@ -40,7 +40,7 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
         update = encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, bits)))
         assert not is_part_of_checkpoint(update)
         assert is_update(update)
-        merged = encode_merged(quantize_gradient(ones, bits))
+        merged = encode_merged(quantize_gradient(ones, bits), clears_momentum=bits == 8)
         assert is_part_of_checkpoint(merged)
         assert not is_update(merged)
 

@@ -37,9 +37,7 @@ def test_replayed_steps_are_paid_and_proven_and_count_once() -> None:
     first, second = (derive_key(b"secret", name) for name in ("first", "second"))
     work = Work(slot=0, lease=1, steps=4, newest_update=DIGEST)
     ledger = AuditLedger(DIGEST, make_spec(steps=8), [first.address, second.address], 1)
-    ledger.add_record(
-        Round(number=1, time=0, steps=4, digest=DIGEST, parent=DIGEST, cursors=(4,), work=(work,)), DIGEST
-    )
+    ledger.add_record(Round(number=1, time=0, steps=4, digest=DIGEST, parent=DIGEST, cursors=(4,), work=(work,)))
     fields = {"worker": work.worker, "run": make_run_id(DIGEST, "", [work.worker]), "audit_key": first.address}
     # Both verifiers prove step 0. Step 2 has no signature, and step 4 is not paid.
     proofs = ((first, 0, first), (second, 0, first), (second, 1, first), (first, 2, None), (first, 4, first))

@@ -10,7 +10,7 @@ from lab.attacks.cheat import Cheat
 from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
 from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
-from lab.bench.skipping import STRATEGIES, SwarmCheat, measure_earnings, play_cheat
+from lab.bench.skipping import STRATEGIES, measure_earnings
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.protocol.job import JobSpec
@@ -72,11 +72,3 @@ def test_skipping_work_earns_less_than_honest_work_without_any_slash(spec: JobSp
 def test_skipping_the_last_step_of_each_round_would_pay_if_the_earlier_steps_were_paid() -> None:
     earnings = measure_earnings(SHORT_JOB, STRATEGIES["last of each round"], num_trials=200)
     assert earnings.paid < earnings.computed < earnings.paid + earnings.before_false
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("cheat", [SwarmCheat(floods=True), SwarmCheat(leaves=True), SwarmCheat(stages=2)])
-def test_a_swarms_cheat_is_slashed_and_paid_for_less_than_the_lag_after_its_draw(cheat: SwarmCheat) -> None:
-    aftermath = play_cheat(cheat, lag=2)
-    assert aftermath.is_slashed
-    assert aftermath.num_paid == 1

@@ -21,7 +21,9 @@ def make_summary() -> Summary:
             steps=20,
             best_update=int(9 / volunteer.step_seconds),
             stays_to_end=volunteer.fate != "leaves",
-            earned=60,
+            released=30 if volunteer.fate == "cheats" else 60,
+            held=0,
+            returned=30 if volunteer.fate == "cheats" else 0,
             lost_stake=int(volunteer.fate == "cheats"),
             slashed=volunteer.fate == "cheats",
             banned=volunteer.fate == "cheats",
@@ -38,7 +40,7 @@ def make_summary() -> Summary:
         price=3,
         workers=workers,
         backers=[BackerSummary(name=name, pledge=200, refund=100) for name in BACKERS],
-        verifier_pay=70,
+        verifier_pay=100,
         fees=10,
         remainder=0,
     )
@@ -59,6 +61,8 @@ def make_summary() -> Summary:
         ("worker-3", {"paid_leases": 1}, "worker-3 has come back"),
         ("worker-4", {"paid_leases": 1}, "worker-4 has come back"),
         ("worker-5", {"slashed": False}, "worker-5 is slashed"),
+        ("worker-5", {"released": 60, "returned": 0}, "worker-5 has lost its held pay"),
+        ("worker-5", {"held": 3, "returned": 27}, "worker-5 is released or returned"),
         ("backer-1", {"refund": 99}, "backer-1 has got its share"),
     ],
 )

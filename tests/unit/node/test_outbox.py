@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.outbox import Outbox, read_blob
-from sentinel_market.protocol.messages import sign_message
+from sentinel_market.node.session import JobSession
+from sentinel_market.protocol.causes import Trigger
+from sentinel_market.protocol.market import Settlement
+from sentinel_market.protocol.messages import (
+    Envelope,
+    FindingMessage,
+    Message,
+    SettlementMessage,
+    ValidationLossMessage,
+    open_envelope,
+    sign_message,
+)
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
 from testbed.in_memory import MemoryCoordinator, Storage
-from testbed.small_job import make_spec, make_update
+from testbed.small_job import DIGEST, WORKER, make_spec, make_update
 
 
 class HeldCoordinator:
@@ -105,3 +120,61 @@ def test_a_large_update_is_uploaded_although_a_predecessor_has_stored_the_same_b
     outbox.upload_next("feed")
 
     assert storage.feed == [signed]
+
+
+class RefusingCoordinator:
+    """It refuses the blob b"large" with `status`, and notes the kinds of the messages that arrive."""
+
+    def __init__(self, directory: Path, status: int | None) -> None:
+        self.status = status
+        self.outbox = Outbox(self, DIGEST, directory)
+        self.kinds: list[str] = []
+
+    def has_blob(self, _job_id: str, _digest: str) -> bool:
+        return False
+
+    def put_blob(self, _job_id: str, data: bytes, **_: object) -> None:
+        if self.status and data == b"large":
+            raise RequestRefusedError(self.status, "no room")
+
+    def post_message(self, _job_id: str, envelope: Envelope) -> None:
+        self.kinds.append(open_envelope(envelope).message.kind)
+
+    def publish(self, message: Message, *blobs: bytes) -> None:
+        session = Mock(outbox=self.outbox, participant=Mock(key=SigningKey(b"1" * 32)))
+        JobSession.publish(session, message, label="label", blobs=blobs)
+
+    def receive(self) -> list[str]:
+        for _ in range(10):
+            with suppress(RequestRefusedError):
+                self.outbox.upload_next("feed")
+        return self.kinds
+
+
+@pytest.mark.parametrize("status", [402, 409, 413, 507])
+def test_only_a_verdict_overtakes_a_refused_upload(tmp_path: Path, status: int) -> None:
+    coordinator = RefusingCoordinator(tmp_path, status)
+    settlement = Settlement(job=DIGEST, sample=1, worker="0x" + "1" * 40, steps=1, outcome=Outcome.PASSED)
+    coordinator.outbox.add("results", blobs=[b"large"])
+    coordinator.publish(ValidationLossMessage(job=DIGEST, checkpoint=DIGEST, steps=1, loss=1))
+    coordinator.publish(make_update(0, 1))
+    coordinator.publish(SettlementMessage(job=DIGEST, settlement=settlement, signature=None))
+    assert coordinator.receive() == ["settlement"]
+
+    coordinator.status = None
+
+    assert coordinator.receive() == ["settlement", "validation_loss", "update"]
+    assert coordinator.outbox.refusal is None
+
+
+def test_evidence_waits_for_a_full_disk_but_not_for_its_quota(tmp_path: Path) -> None:
+    coordinator = RefusingCoordinator(tmp_path, 507)
+    step = {"job": DIGEST, "accused": WORKER, "run": DIGEST, "replica": 0, "cursor": 0}
+    coordinator.publish(FindingMessage(**step, trigger=Trigger.RULE, details="", reason="", evidence=None), b"large")
+    assert coordinator.receive() == []
+    assert coordinator.outbox.refusal == "no room"
+
+    coordinator.status = 413
+
+    assert coordinator.receive() == ["finding"]
+    assert coordinator.outbox.refusal is None

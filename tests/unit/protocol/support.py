@@ -48,13 +48,11 @@ def make_job(spec: JobSpec, holders: Iterable[LeaseId], *, closed: bool = False,
     slots = tuple(
         Slot(
             vacant=False,
-            price=1,
             newest=Lease(
                 job=JOB,
                 id=holder,
                 worker=account or str(holder),
                 key="",
-                price=1,
                 ends_at=99,
                 claimed_at=0,
                 earned=0,
@@ -64,7 +62,7 @@ def make_job(spec: JobSpec, holders: Iterable[LeaseId], *, closed: bool = False,
         )
         for holder in holders
     )
-    amounts = dict.fromkeys(("auction_period", "verifier_price", "opening_price", "highest_price", "stake"), 1)
+    amounts = dict.fromkeys(("verifier_price", "price", "stake"), 1)
     amounts |= {"start_fee": 0, "storage_fee": 0, "deposit": 1}
     shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
     terms = Terms(job_file="", threshold=1, deadline=50, verifiers=("v",), **shape, **amounts)

@@ -119,6 +119,18 @@ def test_workers_of_similar_speed_share_a_pipeline_and_the_fastest_reads_the_old
     assert build(cursors=(5, 5, 5), late=first_leases(2)) == (*first_leases(0, 1, 4, 3, 2), GAP)
 
 
+def test_the_widest_job_drops_only_as_many_workers_as_fit_a_transaction_and_the_faulty_first() -> None:
+    spec = make_spec(replicas=256, steps=1024)
+    roster = first_leases(*range(256))
+    drops = {worker: Reason(cause=Cause.LAGGARD) for worker in roster} | {roster[-1]: Reason(cause=Cause.FAULT)}
+
+    (end,) = decide_ends(spec, make_plan(spec, roster, (0,) * 256), make_job(spec, roster), [0] * 256, drops=drops)
+
+    assert len(end.dropped) == 12
+    assert end.faulty == {roster[-1]}
+    assert set(end.roster) == {GAP}
+
+
 def test_a_single_replicas_record_is_due_when_it_has_finished_or_the_time_is_over() -> None:
     spec = make_spec()
     plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, first_leases(0))

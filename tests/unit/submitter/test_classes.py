@@ -127,9 +127,11 @@ def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slow
     portable = quote_online(worker, verifier, compute_class="portable", batch_size=512, steps=100)
     assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
     terms, spec = portable.terms, portable.spec
-    assert terms.opening_price > native.terms.opening_price
+    assert terms.price > native.terms.price
     assert terms.verifier_price > native.terms.verifier_price
-    assert terms.opening_price == rates.step_price(worker.hourly_price, machines.worker_seconds(spec, worker.machine))
+    assert terms.price == int(
+        1.25 * rates.step_price(worker.hourly_price, machines.worker_seconds(spec, worker.machine))
+    )
     verifier_seconds = machines.verifier_seconds(spec, verifier.machine)
     assert terms.verifier_price == rates.step_price(verifier.hourly_price, verifier_seconds)
 

@@ -114,7 +114,7 @@ def test_what_cannot_learn_is_refused(base: Path, options: dict[str, Any], named
 def test_price_and_timeout_count_the_longest_completion(tmp_path: Path) -> None:
     large = sparse_model(tmp_path, hidden_size=1024, intermediate_size=4096, max_position_embeddings=1024)
     short, long = (quote(large, max_tokens=count, steps=10, microbatch_size=1) for count in (200, 800))
-    assert long.terms.opening_price > 3 * short.terms.opening_price
+    assert long.terms.price > 3 * short.terms.price
     assert long.spec.rounds.step_seconds > 3 * short.spec.rounds.step_seconds
     workload = long.workload
     assert workload.compute_seconds(32) > (workload.num_passes + 1) * workload.pass_seconds(32, workload.worker)

@@ -22,14 +22,15 @@ from lab.bench.large_swarms import (
 )
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.deterrence import list_able_judges, relies_on_slash, require_deterrence
+from sentinel_market.node.estimates.judges import list_able_judges
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.submitter.quoting.listings import find_worker_misfit
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import estimate_job
 from tests.unit.worker.support import accepted_job
@@ -47,11 +48,25 @@ def smallest_plan(name: str) -> JobPlan:
 
 @pytest.mark.parametrize("name", TOKENS)
 def test_workers_and_verifiers_take_the_job_on_the_smallest_machines(name: str) -> None:
-    request, plan = make_smallest_request(name), smallest_plan(name)
+    check_acceptance(make_smallest_request(name), smallest_plan(name))
+
+
+@pytest.mark.parametrize("compute_class", [None, "native"])
+def test_one_submitters_4b_job_needs_no_slashing_and_a_stake_of_at_most_50_dollars(compute_class: str | None) -> None:
+    request = make_large_request("4B", compute_class=compute_class)
+    plan = plan_job(request)
+
+    assert not request.market.describe_court(plan.spec).slashing
+    assert plan_terms(plan, request.options, request.market).stake <= parse_amount("50")
+    check_acceptance(request, plan)
+
+
+def check_acceptance(request: JobRequest, plan: JobPlan) -> None:
+    """Check that the verifier and a worker with the default limits accept a plan's terms."""
     spec, market = plan.spec, request.market
     terms = plan_terms(plan, request.options, market)
     assert len(plan.workers) == REPLICAS
-    assert relies_on_slash(spec)
+    assert not spec.audits_every_step
     assert plan.seconds < terms.deadline
     require_trainable_spec(spec)
 
@@ -59,12 +74,11 @@ def test_workers_and_verifiers_take_the_job_on_the_smallest_machines(name: str) 
     policy = JobPolicy(machine=worker.machine, hourly_price=worker.hourly_price)
     job = accepted_job(terms=terms)
     pay = require_worthwhile(job, spec, policy, account="", max_deposit=terms.deposit, grace_period=market.grace_period)
-    assert pay.min_price <= terms.opening_price
-    assert (worker_disk_bytes(spec) <= policy.max_disk_bytes) == (name != "8B")  # 8B needs more than the default.
+    assert pay >= worker.hourly_price
+    assert (worker_disk_bytes(spec) <= policy.max_disk_bytes) == (spec.model.name != "8B")
 
     [verifier] = plan.verifiers
     assert machines.find_verifier_delay(spec, verifier.machine) is None
-    require_deterrence(spec, market.describe_court(spec), terms)
     require_fair_terms(
         spec,
         terms,
@@ -98,8 +112,8 @@ def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
     plan = plan_job(request)
 
     assert resident_seconds(plan) / plan.seconds >= 0.6
-    # Workers are paid a quarter more than they ask. The verifier and all fees add about a sixth.
-    assert estimate_job(request, plan).price <= 1.48 * cards_rent(plan)
+    # Workers are paid a quarter more than they ask. The verifier and all fees add about a fifth.
+    assert estimate_job(request, plan).price <= 1.55 * cards_rent(plan)
     assert find_storage_excess(plan.spec, 1, StorageCaps(max_job_bytes=10**13)) is None
 
 
@@ -107,10 +121,11 @@ def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
     ("periods", "option"),
     [({"grace_period": 1200}, "--grace-minutes"), ({"slashable_period": 2400}, "--slashable-minutes")],
 )
-def test_a_network_with_short_periods_refuses_4b_and_names_its_option(periods: dict[str, Any], option: str) -> None:
-    request = make_large_request("4B", compute_class="native")
+def test_a_network_with_short_periods_refuses_a_pool_of_4b(periods: dict[str, Any], option: str) -> None:
+    request = make_large_request("4B", compute_class="native", crowdfund="14d", title="Open")
+    slashing = tuple(item.id for item in request.market.online[0].machine.classes)
     with pytest.raises(ConfigError, match=option):
-        plan_job(replace(request, market=replace(request.market, **periods)))
+        plan_job(replace(request, market=replace(request.market, slashing_classes=slashing, **periods)))
 
 
 def test_workers_without_the_disk_are_left_out() -> None:

@@ -38,11 +38,12 @@ def price_of(quoted: Quote, worker: Listing) -> int:
 
 
 @pytest.mark.slow
-def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_middle_one() -> None:
+def test_the_one_price_suits_the_cheapest_worker_that_can_do_the_job_and_the_middle_one() -> None:
     cheap, middle, small = listing(1, 10), listing(2, 50), listing(4, 1, host_bytes=10**6)
     quoted = quote(listing(3, 90), middle, cheap, small)
-    assert quoted.terms.opening_price == price_of(quoted, cheap)
-    assert quoted.terms.highest_price == price_of(quoted, middle)
+    assert quoted.plan.workers == (cheap,)
+    assert quoted.cost.total == quoted.budget
+    assert quoted.terms.price == price_of(quoted, middle)
     assert quoted.terms.verifiers == (VERIFIER.account,)
     assert quoted.terms.verifier_price == rates.step_price(
         10 * CENT, machines.verifier_seconds(quoted.spec, VERIFIER.machine)
@@ -54,7 +55,7 @@ def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_mi
 def test_each_stage_needs_a_worker_and_the_slower_of_two_sets_the_time() -> None:
     fast, slow = listing(1), listing(2, 11, fp32_flops=2 * 10**9)
     pair = quote(fast, slow, replicas=2, steps=400, audit="all")
-    assert pair.terms.opening_price >= int(1.25 * price_of(pair, slow))
+    assert pair.terms.price >= int(1.25 * price_of(pair, slow))
     assert pair.seconds > quote(fast, listing(2), replicas=2, steps=400, audit="all").seconds
     with pytest.raises(ConfigError, match="needs 2 workers, and 1 of those online could take it"):
         quote(fast, stages=2)
@@ -72,7 +73,7 @@ def test_a_slow_uplink_gets_fewer_bits() -> None:
         ([], {}, "no worker is online.*--local"),
         ([listing(1, max_stake=1)], {}, "not able to reserve a stake of .*: 1"),
         ([listing(1)], {"allowed_workers": [listing(2).account]}, "not among --allow-workers: 1"),
-        ([listing(1)], {"highest_price": "0.000000001"}, "asking more than --highest-price: 1"),
+        ([listing(1)], {"price": "0.000000001"}, "asking more than --price: 1"),
         ([listing(1, host_bytes=10**6)], {}, "GB of free main memory: 1.*--stages.*--seq-len"),
     ],
 )
@@ -86,7 +87,7 @@ def test_if_nobody_could_take_the_job_it_is_refused_with_the_reason(
 def test_a_busy_worker_counts_only_if_no_other_is_free() -> None:
     busy, free = listing(1, 1, is_busy=True), listing(2, 50)
     quoted = quote(busy, free)
-    assert quoted.terms.opening_price == price_of(quoted, free)
+    assert quoted.terms.price == int(1.25 * price_of(quoted, free))
     assert "are busy" in summary_text(quote(busy))
 
 
@@ -124,7 +125,7 @@ def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_work
 ) -> None:
     honest = listing(1, is_busy=is_busy)
     quoted = quote(honest, listing(2, cents))
-    assert price_of(quoted, honest) <= quoted.terms.highest_price <= 2 * price_of(quoted, honest)
+    assert price_of(quoted, honest) <= quoted.terms.price <= 2 * price_of(quoted, honest)
 
 
 @pytest.mark.slow
@@ -132,7 +133,7 @@ def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_work
 def test_many_false_listings_do_not_shut_the_honest_worker_out(cents: int, host_bytes: int) -> None:
     honest = listing(1, 50)
     quoted = quote(honest, listing(2, 5), *(listing(number, cents, host_bytes=host_bytes) for number in range(3, 7)))
-    assert quoted.terms.highest_price >= price_of(quoted, honest)
+    assert quoted.terms.price >= price_of(quoted, honest)
 
 
 def test_prices_count_in_a_currency_with_few_decimals(monkeypatch: pytest.MonkeyPatch) -> None:

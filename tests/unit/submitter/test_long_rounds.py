@@ -122,7 +122,7 @@ def test_a_given_long_round_is_filled_with_local_steps_or_refused() -> None:
     plan = plan_job(request_at_home(round_seconds=HOUR))
     assert plan.workload.computing_share(plan.spec) > 0.5
     with pytest.raises(ConfigError, match="--slashable-minutes"):
-        plan_job(request_at_home({"slashable_period": 10 * HOUR}, round_seconds=HOUR))
+        plan_job(request_at_home({"slashable_period": 8 * HOUR}, round_seconds=HOUR, crowdfund="14d", title="Open"))
 
 
 @pytest.mark.slow

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
 from typing import Any
 
 import pytest
 
-from lab.bench.swarm_price import LONGEST_DEADLINE, simulate_seconds
+from lab.bench.swarm_price import LONGEST_DEADLINE, simulate
 from lab.bench.swarm_price import make_mixed_request as make_default_request
 from sentinel_market.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.deterrence import require_deterrence
+from sentinel_market.node.estimates.judges import require_judges
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
@@ -55,7 +54,7 @@ def test_five_cards_of_the_verifiers_model_make_sixteen_half_again_as_fast(mixed
     assert (list_kinds(mixed), list_kinds(portable)) == (["cuda", "portable"], ["portable"])
     assert len(mixed.workers) == len(portable.workers) == 16
     assert portable.seconds > 1.5 * mixed.seconds
-    assert fmean(simulate_seconds(mixed, seed) for seed in range(3)) == pytest.approx(mixed.seconds, rel=0.1)
+    assert simulate(mixed).seconds == pytest.approx(mixed.seconds, rel=0.1)
 
 
 def test_one_fast_card_does_not_shut_out_a_slow_crowd() -> None:
@@ -122,7 +121,7 @@ def test_a_job_that_cannot_use_both_classes_names_one(options: Any, kinds: list[
 
 @pytest.mark.parametrize(("weak", "strong"), [("cuda", "portable"), ("portable", "cuda")])
 @pytest.mark.parametrize("lacks", ["a judge", "slashing"])
-def test_a_class_that_deters_no_cheat_is_left_out_and_refused(
+def test_a_pool_leaves_out_a_class_that_cannot_slash(
     crowd: JobRequest, mixed: JobPlan, weak: str, strong: str, lacks: str
 ) -> None:
     slashing = tuple(item.id for item in mixed.spec.classes if item.kind == strong)
@@ -131,9 +130,10 @@ def test_a_class_that_deters_no_cheat_is_left_out_and_refused(
         request = without_judge(crowd, weak)
     terms = plan_terms(mixed, crowd.options, crowd.market)
 
+    request = replace(request, options=replace(request.options, crowdfund="14d", title="Open"))
     assert list_kinds(plan_job(request)) == [strong]
-    with pytest.raises(ConfigError, match="need a slash"):
-        require_deterrence(mixed.spec, request.market.describe_court(mixed.spec), terms)
+    with pytest.raises(ConfigError, match="needs slashing"):
+        require_judges(mixed.spec, request.market.describe_court(mixed.spec), terms.verifiers)
 
 
 @pytest.mark.parametrize("options", [{"local_steps": 4}, {"local_steps": 4, "round_seconds": 20}, {"local_steps": 50}])

@@ -9,7 +9,6 @@ import pytest
 
 from lab.bench.swarm_price import make_scaling_request
 from sentinel_market.protocol.market import Terms
-from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
@@ -38,9 +37,8 @@ def with_max_days(request: JobRequest, days: int) -> JobRequest:
 
 
 @pytest.mark.parametrize("num_staffed", [8, 64])
-def test_skipping_loses_the_verifier_is_paid_and_the_job_ends_in_time(plan: JobPlan, num_staffed: int) -> None:
+def test_the_verifier_is_paid_and_the_job_ends_in_time(plan: JobPlan, num_staffed: int) -> None:
     found = measure(REQUEST, plan, num_staffed)
-    assert found.slash > 1.5
     assert found.verifier_pay > 1
     assert found.deadline > 1.3
     assert found.seconds == pytest.approx(plan.longest_seconds if num_staffed == 8 else plan.seconds, rel=0.15)
@@ -60,17 +58,9 @@ def test_a_swarm_that_an_eighth_could_not_finish_needs_a_given_deadline() -> Non
 
 def test_a_swarm_has_one_price_also_with_a_budget_or_a_given_price(plan: JobPlan) -> None:
     usual = terms_of(plan)
-    budget = total_cost(usual, usual.highest_price, REQUEST.market.fee_bps) * 9 // 10**19
-    reduced, given = terms_of(plan, budget=str(budget)), terms_of(plan, highest_price="1")
-    assert reduced.highest_price < usual.highest_price < given.highest_price == 10**18
-    for terms in (usual, reduced, given):
-        assert (terms.opening_price, terms.auction_period) == (terms.highest_price, 0)
-
-
-@pytest.mark.parametrize("option", [{"opening_price": "0"}, {"auction_seconds": 0}])
-def test_a_swarm_refuses_the_options_of_an_auction(option: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"no auction.*--highest-price"):
-        Options(replicas=2, **option)
+    budget = total_cost(usual, usual.price, REQUEST.market.fee_bps) * 9 // 10**19
+    reduced, given = terms_of(plan, budget=str(budget)), terms_of(plan, price="1")
+    assert reduced.price < usual.price < given.price == 10**18
 
 
 @pytest.mark.parametrize("num_online", [0, 1])
@@ -80,13 +70,13 @@ def test_a_swarm_that_is_quoted_before_its_workers_come_suits_cards_of_both_clas
     terms = plan_terms(plan, request.options, request.market)
     assert terms.replicas == 64
     assert len(plan.spec.classes) == 2
-    assert worker_price(plan.spec, REQUEST.market.list_online("worker")) <= terms.highest_price
+    assert worker_price(plan.spec, REQUEST.market.list_online("worker")) <= terms.price
 
 
-def test_the_summary_has_both_times_and_no_auction() -> None:
+def test_the_summary_has_both_times_and_one_price() -> None:
     quoted = quote(replicas=16, local_steps=10, steps=3200, audit="all")
     text = summary_text(quoted)
     assert f"{format_duration(quoted.seconds)} after all have joined" in text
     assert f"{format_duration(quoted.plan.longest_seconds)} with only 2" in text
-    assert "every worker gets" in text
+    assert "Every worker gets" in text
     assert quoted.cost.total == quoted.budget

@@ -75,7 +75,7 @@ def test_a_worker_earns_its_hourly_price() -> None:
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, request.market)
     hours = plan.workload.working_seconds(plan.spec) / 3600
-    assert terms.opening_price * terms.steps / 1e18 / hours == pytest.approx(0.75, rel=0.01)
+    assert terms.price * terms.steps / 1e18 / hours == pytest.approx(1.25 * 0.75, rel=0.01)
 
 
 def test_a_model_that_does_not_fit_is_streamed_unless_it_is_split() -> None:

@@ -20,6 +20,7 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, find_unfundable
 from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.backing import PoolReview
 from sentinel_market.submitter.quoting.opening import require_ended, require_lasting_checkpoint
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
@@ -100,16 +101,25 @@ def test_the_proposal_names_the_sources_without_their_folders(tmp_path: Path) ->
 def test_the_coordinators_share_of_the_smallest_pledge_pays_for_a_download(opened: Quote) -> None:
     assert opened.pool is not None
     terms, spec = opened.terms, opened.spec
-    income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps, PRICED.fee_bps)
+    income = terms.storage_fee + coordinator_fee(terms.price * terms.steps, PRICED.fee_bps)
     download = storage_cost((spec.data.size + checkpoint_bytes(spec)) * 10 * 86_400, PRICED.storage_price)
     assert income * opened.pool.min_pledge >= download * opened.budget > 0
     assert opened.pool.min_pledge < opened.budget // 50
 
 
+def test_nobody_can_back_a_swarm_whose_cheats_cannot_be_slashed(opened: Quote) -> None:
+    pool = Mock(state="funding", missing=1, min_pledge=1)
+    solo = PoolReview(pool=pool, spec=opened.spec, proposal=Mock(), prices=(), can_slash=False)
+    swarm = replace(solo, spec=replace(opened.spec, parallelism=replace(opened.spec.parallelism, replicas=2)))
+    assert solo.check_pledge(1) == replace(swarm, can_slash=True).check_pledge(1) == 1
+    with pytest.raises(ConfigError, match="does not slash"):
+        swarm.check_pledge(1)
+
+
 def test_default_prices_are_not_called_high(opened: Quote) -> None:
     prices = compare(opened)
     assert not any(price.is_high for price in prices.values())
-    assert {name for name, price in prices.items() if not price.is_refundable} == {"start fees", "storage fee"}
+    assert {name for name, price in prices.items() if not price.is_refundable} == {"start fees"}
 
 
 @pytest.mark.slow
@@ -117,7 +127,7 @@ def test_the_default_quote_of_a_large_mixed_swarm_is_not_called_high() -> None:
     request = make_scaling_request(64, compute_class=None)
     plan, market = plan_job(request), request.market
     terms = plan_terms(plan, request.options, market)
-    pool = Mock(terms=terms, target=total_cost(terms, terms.highest_price, market.fee_bps))
+    pool = Mock(terms=terms, target=total_cost(terms, terms.price, market.fee_bps))
     rates = {"gas_price": market.gas_price, "storage_price": market.storage_price}
     prices = compare_prices(pool, plan.spec, market.online, **rates)
     assert [price.is_high for price in prices] == [False] * 4
@@ -126,7 +136,7 @@ def test_the_default_quote_of_a_large_mixed_swarm_is_not_called_high() -> None:
 @pytest.mark.parametrize(
     ("term", "name"),
     [
-        ("highest_price", "workers"),
+        ("price", "workers"),
         ("verifier_price", "verifiers"),
         ("start_fee", "start fees"),
         ("storage_fee", "storage fee"),

@@ -130,13 +130,15 @@ def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Pa
     require_base_model(spec.model)
 
 
-def test_a_budget_lowers_the_highest_price_and_names_one_that_is_enough() -> None:
+def test_a_budget_lowers_the_price_and_names_one_that_is_enough() -> None:
     free = quote()
     with pytest.raises(UserError, match=r"a budget of 0\.0010 TEST is too small") as caught:
         quote(budget="0.001")
     (budget,) = re.findall(r"--budget ([\d.]+),", str(caught.value))
-    tight = quote(budget=budget)
-    assert tight.cost.total == free.cost.total <= tight.budget <= float(budget) * 1e18 < free.budget
+    assert quote(budget=budget).budget <= float(budget) * 1e18
+    tight = quote(budget=f"{0.99 * free.budget / 1e18:.12f}")
+    assert tight.terms.price < free.terms.price
+    assert tight.cost.total == tight.budget == pytest.approx(0.99 * free.budget)
     assert quote(budget="1000").budget == free.budget
 
 
@@ -165,7 +167,7 @@ def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
         ({"verifiers": ["0x" + "0" * 40]}, "zero address"),
         ({"stake": "0.5"}, "stake is 0.5; .* 1 to"),
         ({"stake": "100"}, "stake is 100; .* the slot's pay"),
-        ({"opening_price": "2", "highest_price": "1"}, "opening_price is 2"),
+        ({"price": "1" + "0" * 20}, "price is 1"),
     ],
 )
 def test_a_wrong_option_is_named(options: dict[str, Any], sentence: str) -> None:

@@ -51,8 +51,8 @@ def test_the_worker_is_paid_for_its_waits() -> None:
     request = make_mixed_request()
     planned = plan_job(request)
     terms = plan_terms(planned, request.options, request.market)
-    hourly = rates.hourly_price(terms.opening_price, planned.seconds / terms.steps)
-    assert hourly == pytest.approx(request.market.list_online("worker")[0].hourly_price, rel=0.1)
+    hourly = rates.hourly_price(terms.price, planned.seconds / terms.steps)
+    assert hourly == pytest.approx(1.25 * request.market.list_online("worker")[0].hourly_price, rel=0.1)
 
 
 @pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2, "audit": "all"}])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from statistics import fmean
 from typing import Any
 
 import pytest
@@ -15,25 +14,29 @@ from lab.bench.swarm_price import (
     make_paper_request,
     make_scaling_request,
     make_swarm_request,
-    simulate_seconds,
+    simulate,
 )
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.engine.config.spec import ParallelismSection
 from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.deterrence import count_deterring_audits, require_deterrence
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol import samples
 from sentinel_market.protocol.costs import fees, storage
 from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.quote import check_samples
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.local import list_local_plans
+from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError, SpecError
+from sentinel_market.utils.text import format_duration
 from tests.unit.submitter.support import continue_from, network, quote, summary_text
 from tests.unit.worker.support import accepted_job
 from worker.job_selection import require_worthwhile
+
+POOL: dict[str, Any] = {"crowdfund": "14d", "title": "Open"}
 
 
 def request_at_home(market: dict[str, Any] | None = None, **options: Any) -> JobRequest:
@@ -78,7 +81,7 @@ def test_the_jobs_of_the_paper_are_accepted(name: str, slots: int, verifier_gb: 
     assert plan.workload.verifier.host_bytes == verifier_gb * 10**9
     assert find_storage_excess(plan.spec, 1, CoordinatorSettings(directory=tmp_path).caps) is None
     assert plan.seconds < terms.deadline
-    require_deterrence(plan.spec, request.market.describe_court(plan.spec), terms)
+    assert plan.seconds == pytest.approx(simulate(plan).seconds, rel=0.15)
 
 
 def test_home_links_get_local_steps_and_keep_most_of_their_speed(home: JobPlan) -> None:
@@ -125,10 +128,12 @@ def test_a_slow_link_gets_4_bits_and_not_2(home: JobPlan) -> None:
 @pytest.mark.parametrize("replicas", [4, 16, 64])
 def test_unequal_cards_keep_most_of_their_speed_as_quoted(replicas: int) -> None:
     plan = plan_job(make_scaling_request(replicas))
-    simulated = fmean(simulate_seconds(plan, seed) for seed in range(5))
+    simulated = simulate(plan)
     assert len(plan.workers) == replicas
-    assert ideal_seconds(plan) / simulated > 0.5
-    assert plan.seconds == pytest.approx(simulated, rel=0.05)
+    assert ideal_seconds(plan) / simulated.seconds > 0.5
+    assert plan.seconds == pytest.approx(simulated.seconds, rel=0.05)
+    assert samples.count_samples(plan.spec, replicas) == pytest.approx(simulated.num_samples, rel=0.15)
+    assert samples.settling_seconds(plan.spec) == pytest.approx(simulated.settling_seconds, rel=0.25)
 
 
 @pytest.mark.slow
@@ -144,7 +149,7 @@ def test_a_card_at_a_quarter_of_the_fastest_pace_takes_the_job() -> None:
         job, plan.spec, policy, account="", max_deposit=job.terms.deposit, grace_period=request.market.grace_period
     )
 
-    assert pay.min_price <= job.terms.highest_price
+    assert pay >= slowest.hourly_price
 
 
 @pytest.mark.slow
@@ -162,7 +167,7 @@ def test_a_slow_listing_sets_neither_the_pace_nor_the_price(home: JobPlan, slowd
     *others, last = request.market.online
     machine = last.machine.model_copy(update={"half_flops": last.machine.half_flops // slowdown})
     plan = plan_job(request_at_home({"online": (*others, last.model_copy(update={"machine": machine}))}))
-    price, usual = (plan_terms(item, request.options, request.market).opening_price for item in (plan, home))
+    price, usual = (plan_terms(item, request.options, request.market).price for item in (plan, home))
     assert plan.workload.worker == home.workload.worker
     assert price == pytest.approx(usual, rel=0.1)
 
@@ -181,66 +186,52 @@ def test_a_swarm_is_quoted_before_all_its_workers_are_online() -> None:
     assert "Too few suitable workers" in summary_text(quoted)
 
 
-def test_the_default_audits_are_the_fewest_that_deter(home: JobPlan) -> None:
+@pytest.mark.parametrize("factor", [0.2, 10])
+def test_the_stake_is_a_days_pay_of_a_slot_and_can_be_raised_to_its_whole_pay(home: JobPlan, factor: float) -> None:
     request = request_at_home()
-    terms = plan_terms(home, request.options, request.market)
-    court, audits = request.market.describe_court(home.spec), home.spec.verification
-    require_deterrence(home.spec, court, terms)
-    fewer = replace(home.spec, verification=replace(audits, num_audits=audits.num_audits - 1))
-    with pytest.raises(ConfigError, match="do not deter"):
-        require_deterrence(fewer, court, terms)
+    slot_steps = int(factor * home.spec.training.steps) // 4
+    plan = replace(home, spec=replace(home.spec, training=replace(home.spec.training, steps=4 * slot_steps)))
+    terms = plan_terms(plan, request.options, request.market)
+    slot_pay, days = slot_steps * terms.price, plan.seconds / 86_400
 
-
-@pytest.mark.parametrize(
-    ("stages", "lag", "stake", "draws"),
-    [(1, 1, 440, 10), (1, 1, 439, 11), (1, 6, 440, 20), (2, 1, 440, 23), (1, 1, 80, 100), (1, 1, 79, None)],
-)
-def test_half_the_stake_covers_twice_a_cheats_pay(
-    home: JobPlan, stages: int, lag: int, stake: int, draws: int | None
-) -> None:
-    spec = replace(
-        home.spec,
-        training=replace(home.spec.training, steps=4000, local_steps=10),
-        parallelism=ParallelismSection(stages=stages, replicas=4),
-        verification=VerificationSection(lag=lag),
-    )
-    assert count_deterring_audits(spec, stake, highest_price=1) == draws
-
-
-def test_the_worked_example_of_the_job_reference(home: JobPlan) -> None:
-    spec = replace(
-        home.spec,
-        training=replace(home.spec.training, steps=160_000, local_steps=100),
-        parallelism=ParallelismSection(stages=1, replicas=16),
-        verification=VerificationSection(lag=2),
-    )
-    token = 10**18
-    price = token // 500
-    assert count_deterring_audits(spec, 20 * token, price) == 5
-    assert count_deterring_audits(spec, 5 * token, price) == 24
-
-
-def test_a_verifier_refuses_a_lag_beyond_a_quarter_of_the_slashable_period(home: JobPlan) -> None:
-    request = request_at_home()
-    terms = replace(plan_terms(home, request.options, request.market), highest_price=1)
-    spec = replace(home.spec, verification=VerificationSection(lag=8))
-    court = request.market.describe_court(spec)
-    period = 4 * 8 * (spec.rounds.seconds + spec.rounds.record_seconds)
-    require_deterrence(spec, replace(court, slashable_period=period), terms)
-    with pytest.raises(ConfigError, match="lag of 8"):
-        require_deterrence(spec, replace(court, slashable_period=period - 1), terms)
-
-
-@pytest.mark.parametrize("options", [{"steps": 20}, {"steps": 80, "num_audits": 4}])
-def test_a_job_that_would_draw_every_update_audits_all(options: dict[str, Any]) -> None:
-    assert quote(replicas=2, local_steps=10, **options).spec.audits_every_step
+    assert (days > 1) == (factor > 1)
+    assert terms.stake == pytest.approx(slot_pay / max(1, days), rel=0.001)
+    assert plan_terms(plan, replace(request.options, stake=format_amount(slot_pay)), request.market).stake == slot_pay
 
 
 @pytest.mark.slow
-def test_a_verifier_that_cannot_keep_up_needs_fewer_replicas() -> None:
-    with pytest.raises(ConfigError, match=r"more random audits than .* fewer --replicas"):
-        plan_job(make_grpo_request(16, steps=320))
-    plan_job(make_grpo_request(8, steps=320))
+@pytest.mark.parametrize("pace", [0.25, 2.0])
+def test_a_record_closes_the_samples_that_fit_a_round_and_at_least_one(pace: float) -> None:
+    request = make_scaling_request(8, [pace] * 8, round_seconds=1800)
+    plan = plan_job(request)
+    count, rounds = plan.spec.verification.samples_per_record, plan.spec.rounds
+    fitting = (rounds.seconds + rounds.record_seconds) / samples.replay_seconds(plan.spec)
+    assert (count > 1) == (fitting > 1) == (pace < 1)
+    assert fitting - 2 < count <= max(1, fitting)
+    assert plan_terms(plan, request.options, request.market).samples_per_record == count
+
+
+def test_the_quote_warns_if_the_records_cannot_close_a_sample_of_each_slot() -> None:
+    quoted = quote(replicas=8, local_steps=1, steps=16)
+
+    def with_samples(count: int) -> JobSpec:
+        return replace(quoted.spec, verification=VerificationSection(samples_per_record=count))
+
+    [warning] = check_samples(with_samples(3))
+    assert "6 of the 8 workers" in warning
+    assert not check_samples(with_samples(4))
+
+
+def test_a_verifier_is_paid_for_the_replay_of_each_sample(home: JobPlan) -> None:
+    spec, workload = home.spec, home.workload
+    assert workload.count_audits(spec) >= simulate(home).num_samples * spec.training.local_steps
+
+
+@pytest.mark.slow
+def test_a_number_of_audits_is_for_a_single_replica() -> None:
+    with pytest.raises(ConfigError, match="--num-audits is 0"):
+        Options(replicas=2, num_audits=0)
+    assert continue_from(quote(steps=40, num_audits=4), replicas=2).spec.verification.num_audits == 0
 
 
 @pytest.mark.slow
@@ -250,14 +241,13 @@ def test_a_verifier_that_cannot_keep_up_needs_fewer_replicas() -> None:
         ({"slashing_classes": ()}, {}, "none in the class .* --audit all"),
         ({"countersignatures": 2}, {}, "1 other verifiers .* needs 2; use --audit all"),
         ({"slashable_period": 2400}, {"local_steps": 100}, "0 other verifiers .* within 5 min"),
-        ({}, {"num_audits": 3}, "do not deter .* remove --num-audits"),
-        ({}, {"stake": "1", "local_steps": 500}, "do not deter .* --stake"),
     ],
 )
-def test_a_swarm_that_cannot_deter_needs_all_audits(market: dict[str, Any], options: Any, sentence: str) -> None:
+def test_only_a_pool_needs_slashing_and_judges(market: dict[str, Any], options: Any, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
-        plan_job(request_at_home(market, **options))
-    plan_job(request_at_home(market, **options, audit="all"))
+        plan_job(request_at_home(market, **options, **POOL))
+    plan_job(request_at_home(market, **options, **POOL, audit="all"))
+    assert not plan_job(request_at_home(market, **options)).spec.audits_every_step
 
 
 @pytest.mark.slow
@@ -286,7 +276,7 @@ def test_a_swarm_whose_updates_fit_on_no_verifiers_disk_is_refused() -> None:
 
 def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
-    spec = replace(spec, training=replace(spec.training, steps=10 * spec.training.steps))
+    spec = replace(spec, training=replace(spec.training, steps=100 * spec.training.steps))
     rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps))
     assert machines.is_fast_enough(spec, machine)
     assert not machines.is_fast_enough(rare, machine)
@@ -294,7 +284,6 @@ def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> 
 
 def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
-    spec = replace(spec, verification=VerificationSection(num_audits=0))
     longer = replace(spec, rounds=replace(spec.rounds, record_seconds=spec.rounds.record_seconds + 100))
     extra = machines.worker_seconds(longer, machine) - machines.worker_seconds(spec, machine)
     assert extra == pytest.approx(100 / spec.rounds.steps, rel=0.05)
@@ -307,17 +296,13 @@ def test_a_verifier_is_paid_the_gas_of_an_eighth_with_local_steps_and_else_of_ha
     spec, gas_price = with_replicas(home.spec, replicas), 10**12
     spec = replace(spec, training=replace(spec.training, steps=1600, local_steps=local_steps))
     price = fees.min_verifier_price(spec, 1, gas_price, hourly_price=0, busy_seconds=0)
-    assert 8 * local_steps * price == pytest.approx(fees.record_cost(spec, 1, gas_price, num_staffed=8))
+    records = 1600 // (8 * local_steps) * fees.record_cost(spec, 1, gas_price, num_staffed=8)
+    assert 1600 * price == pytest.approx(records + fees.samples_cost(samples.count_priced_samples(spec), 1, gas_price))
 
 
 def test_the_storage_has_room_for_rounds_of_one_slow_worker(home: JobPlan) -> None:
     num_rounds = home.spec.training.steps // (home.spec.rounds.steps // 5)
     assert storage.plan_storage(home.spec).worker.messages > num_rounds
-
-
-def test_a_verifier_needs_the_disk_for_a_checkpoint_in_each_round_of_the_lag(home: JobPlan) -> None:
-    short, long = (replace(home.spec, verification=VerificationSection(lag=lag)) for lag in (1, 4))
-    assert storage.verifier_disk_bytes(long) - storage.verifier_disk_bytes(short) > 3 * storage.checkpoint_bytes(long)
 
 
 def test_a_verifier_is_paid_for_the_qualifying_step() -> None:
@@ -352,7 +337,11 @@ def test_round_steps_are_for_a_single_replica() -> None:
 def test_the_summary_shows_the_swarm() -> None:
     local = quote(replicas=4, local_steps=5, steps=400, batch_size=2)
     batch = f"global batch is {4 * local.spec.training.batch_size} sequences"
-    for part in ("20 rounds of up to 5 local steps", batch, "10 seconds for a round", "within 1 round"):
+    waits = (
+        f"{format_duration(samples.pay_wait_seconds(local.spec))} for its pay",
+        f"{format_duration(samples.settling_seconds(local.spec))} after the end",
+    )
+    for part in ("20 rounds of up to 5 local steps", batch, "10 seconds for a round", *waits):
         assert part in summary_text(local)
     assert continue_from(local, steps=42).spec.training.steps == 42
     assert "3 replicas share them in at least 1 round" in summary_text(quote(replicas=8, local_steps=1, steps=3))

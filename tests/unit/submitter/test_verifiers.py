@@ -105,7 +105,7 @@ def test_the_quote_splits_its_price_and_takes_the_gas_out_of_the_verifiers_pay()
     )
     cost, terms = priced.cost, priced.terms
     assert free.cost.gas == 0 < cost.gas
-    assert cost.workers == terms.opening_price * terms.steps
+    assert cost.workers == terms.price * terms.steps
     assert 0 <= cost.verifiers - free.cost.verifiers < terms.steps  # The price of each step is rounded up.
     assert cost.fees == terms.storage_fee + (cost.workers + cost.verifiers + cost.gas) // 50
     assert str(cost) in " ".join(str(priced).split())
@@ -116,5 +116,5 @@ def test_a_tight_budget_also_lowers_the_stake_to_what_the_slot_can_earn() -> Non
         online_market(listing(1, 30), listing(2, 90), listing(3, 90), verifier(91)), min_stake=1, min_deposit=1
     )
     free = quote(market)
-    terms = quote(market, budget=f"{1.01 * free.cost.total / UNIT:.12f}").terms
-    assert terms.stake == terms.highest_price * terms.steps < free.terms.stake
+    terms = quote(market, budget=f"{0.9 * free.cost.total / UNIT:.12f}").terms
+    assert terms.stake == terms.price * terms.steps < free.terms.stake

@@ -620,6 +620,29 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
     assert not Path("model/run-state").exists()
 
 
+@pytest.mark.parametrize("steps", [12, 40])
+def test_a_swarm_stops_as_damaged_after_three_left_out_rounds(steps: int) -> None:
+    with pytest.raises(DivergedError, match="step 12"):
+        train(
+            plan(method="full", replicas=2, local_steps=2, steps=steps, learning_rate=5.0, schedule="constant"), "model"
+        )
+
+    assert read_record(Path("model")).steps == 12
+    assert "damaged" in Path("model", "README.md").read_text()
+    assert find_changes(Path("model")) == []
+
+
+def test_a_resumed_swarm_remembers_its_first_rows_and_its_left_out_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"replicas": 2, "local_steps": 2, "steps": 40}
+    with monkeypatch.context() as patch:
+        patch.setattr(device_trainer, "measure_gradient_rows", Mock(return_value=10**6))  # No merge has so many.
+        with start(plan("model", **options)) as run:
+            assert next(islice(run.train(), 2, None)).step == 8
+
+    with pytest.raises(DivergedError, match="step 12"):
+        train(plan("model", **options), "model")
+
+
 def test_a_resumed_run_keeps_its_threads_and_warns_of_other_bits() -> None:
     with class_settings(1):
         planned = plan()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,16 +10,15 @@ import pytest
 
 from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
-from sentinel_market.protocol.messages import ClaimDigests, LinkMessage, Signed, UpdateMessage, sign_message
+from sentinel_market.protocol.messages import ClaimDigests, Signed, UpdateMessage, sign_message
 from sentinel_market.protocol.rounds import make_run_id, max_stall_seconds
+from sentinel_market.protocol.settlement import Outcome, Payroll
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.draw import HashChain, list_draws
 from sentinel_market.verification.ledger import (
     AuditLedger,
     AuditTally,
     count_due_records,
-    is_convicted,
 )
 from sentinel_market.verification.proofs import derive_audit_key, make_proof, open_proof
 from tests.unit.protocol.support import JOB, make_record, make_spec
@@ -29,7 +27,6 @@ WORKER = LeaseId(0, 1)
 WORKER_KEY = derive_key(b"worker", "test")
 AUDIT_KEY = derive_audit_key(b"secret", JOB, WORKER)
 FIRST, SECOND, THIRD = VERIFIERS = [derive_key(name, "test").address for name in (b"a", b"b", b"c")]
-BLOCK_HASH = "0x" + "ab" * 32
 
 
 def make_job(*, replicas: int = 1, **verification: Any) -> JobSpec:
@@ -61,18 +58,18 @@ class Books:
         self.spec = make_job(**options)
         self.ledger = AuditLedger(JOB, self.spec, VERIFIERS, threshold)
         self.steps = 0
-        self.chain = HashChain(self.spec)
-        self.chain.extend(self.chain.last_number, JOB)
+        self.samples: list[Any] = []
 
-    def reveal(self, number: int, *, verifier: str = FIRST) -> bool:
-        link = self.chain.find(number)
-        return self.ledger.add_link(LinkMessage(job=JOB, verifier=verifier, number=number, link=link))
+    def settle(self, first: int, last: int, outcome: Outcome = Outcome.PASSED) -> None:
+        self.samples.append(
+            SimpleNamespace(worker=WORKER_KEY.address, first_round=first, last_round=last, outcome=outcome)
+        )
 
     def pay(self, steps: int, **changes: Any) -> RoundRecord:
         work = Work(slot=0, lease=1, steps=steps, newest_update=sign_update(self.steps, **changes).digest)
         self.steps += steps
         record = replace(make_record((WORKER,), (self.steps,)), work=(work,), parent=work.newest_update)
-        self.ledger.add_record(record, BLOCK_HASH)
+        self.ledger.add_record(record)
         return record
 
     def prove(self, *cursors: int, verifier: str = FIRST, key: Any = AUDIT_KEY, **changes: Any) -> None:
@@ -80,8 +77,8 @@ class Books:
             proof = make_proof(verifier, sign_update(cursor, **changes), key)
             self.ledger.add_proof(proof, open_proof(proof))
 
-    def tally(self, *convicted: LeaseId, due_records: int = 100) -> AuditTally:
-        return self.ledger.tally(convicted, due_records=due_records)[0]
+    def tally(self, *, due_records: int = 100) -> AuditTally:
+        return self.ledger.tally(self.samples, {WORKER: WORKER_KEY.address}, due_records=due_records)[0]
 
 
 @pytest.mark.parametrize(
@@ -124,14 +121,14 @@ def test_a_proof_counts_once_and_only_for_its_own_record_and_run() -> None:
     books.prove(13, verifier=SECOND)
 
     assert books.tally().describe().endswith("has proven 1 of 2 owed audits, with 1 overdue.")
-    assert books.ledger.is_paid(sign_update(19))
-    assert not books.ledger.is_paid(sign_update(20))
+    assert books.ledger.is_recorded(sign_update(19))
+    assert not books.ledger.is_recorded(sign_update(20))
 
 
 def test_a_record_that_repeats_its_cursors_cannot_reuse_a_proof() -> None:
     books = Books()
     books.prove(0)
-    books.ledger.add_record(books.pay(1), BLOCK_HASH)
+    books.ledger.add_record(books.pay(1))
     assert books.tally().overdue == 1
 
 
@@ -144,62 +141,46 @@ def test_steps_without_a_gradient_settle_no_audit_of_a_single_replica_while_anot
     assert books.tally().owed == 0
 
 
-def test_a_refusal_settles_no_audit_of_a_single_replica() -> None:
+def test_an_update_with_a_key_is_never_exempt() -> None:
     books = Books()
     books.pay(1)
     books.prove(0, key=None)
-    assert books.tally(WORKER).overdue == 1
+    assert books.tally().overdue == 1
 
 
-def test_in_a_swarm_a_verifier_owes_all_updates_until_it_reveals_their_link() -> None:
-    books = Books(replicas=2, num_audits=1)
-    books.reveal(1)
-    for _ in range(5):
+@pytest.mark.parametrize("outcome", Outcome)
+@pytest.mark.parametrize(("audit", "owed"), [("sample", 1), ("all", 3)])
+def test_only_a_passed_sample_calls_for_proofs(outcome: Outcome, audit: str, owed: int) -> None:
+    books = Books(replicas=2, audit=audit)
+    for _ in range(4):
         books.pay(1)
-    assert books.tally().overdue == 4
-
-    assert not books.reveal(5, verifier=WORKER_KEY.address)
-    books.reveal(5, verifier=SECOND)
-    assert books.tally().overdue == 4
-    books.reveal(5)
-    assert books.tally().overdue == 0
+    books.settle(1, 3, outcome)
+    books.settle(4, 5)  # The ledger does not have its last record.
+    assert books.tally().owed == (owed if outcome is Outcome.PASSED else 0)
 
 
-def test_in_a_swarm_only_the_drawn_updates_count() -> None:
+@pytest.mark.parametrize("cursor", [1, 2])
+def test_a_sample_needs_a_proof_of_one_of_its_own_updates(cursor: int) -> None:
     books = Books(replicas=2)
-    books.reveal(20)
-    draw = partial(list_draws, books.spec, block_hash=BLOCK_HASH, roster=(), verifier=FIRST)
-    drawn = {cursor for cursor in range(20) if draw(books.pay(1), link=books.chain.find(cursor + 1))}
-    assert 0 < len(drawn) < 20
-
-    books.prove(*(set(range(20)) - drawn))
-    books.prove(*drawn, compute_ms=2)  # These versions are not paid.
-    assert books.tally().overdue == len(drawn)
-    books.prove(*drawn)
+    for _ in range(4):
+        books.pay(1)
+    books.settle(2, 3)
+    books.prove(0, 3)
+    books.prove(cursor, compute_ms=2)  # This version is not recorded.
+    assert books.tally().overdue == 1
+    books.prove(cursor)
     assert books.tally().overdue == 0
+    assert books.ledger.tally(books.samples, {WORKER: SECOND}, due_records=4)[0].overdue == 1
 
 
-def test_in_a_swarm_an_update_without_a_gradient_settles_its_draw() -> None:
-    books = Books(replicas=2, audit="all")
+def test_a_sample_whose_update_has_no_gradient_needs_no_proof() -> None:
+    books = Books(replicas=2)
     books.pay(1, audit_key=None)
+    books.pay(1)
+    books.settle(1, 2)
     assert books.tally().owed == 1
     books.prove(0, key=None, audit_key=None)
     assert books.tally().owed == 0
-
-
-def test_a_draw_is_settled_only_by_a_refusal_and_a_conviction_together() -> None:
-    books = Books(replicas=2, num_audits=50)
-    books.pay(1)
-    assert books.tally(WORKER).overdue == 1
-    books.prove(0, key=None)
-    assert "with 1 overdue. It says that 1 failed, but the chain" in books.tally().describe()
-    assert books.tally(WORKER).owed == 0
-
-
-def test_the_record_of_a_single_verifier_convicts_nobody() -> None:
-    burnt: Any = SimpleNamespace(slashed=False, burnt=True)
-    assert not is_convicted(burnt, threshold=1)
-    assert is_convicted(burnt, threshold=2)
 
 
 def test_a_proof_is_pending_until_its_record_is_due() -> None:
@@ -210,16 +191,16 @@ def test_a_proof_is_pending_until_its_record_is_due() -> None:
     assert books.tally(due_records=1).overdue == 1
 
 
-def test_proofs_are_due_one_round_after_the_lag_and_all_are_due_after_the_end() -> None:
-    solo, swarm = make_job(), make_job(replicas=2, lag=3)
+def test_proofs_are_due_one_round_late_and_all_are_due_after_the_last_settlement() -> None:
+    solo, swarm = make_job(), make_job(replicas=2)
 
     def after_end(seconds: int) -> Any:
-        return SimpleNamespace(rounds=10, ends_at=100, time=100 + seconds)
+        return SimpleNamespace(rounds=10, ends_at=100, time=100 + seconds, payroll=Payroll(settled_at=150))
 
     assert count_due_records(solo, after_end(-1)) == 9
     assert count_due_records(solo, after_end(0)) == 10
-    assert count_due_records(swarm, after_end(0)) == 6
-    assert count_due_records(swarm, after_end(3 * max_stall_seconds(swarm))) == 10
+    assert count_due_records(swarm, after_end(49 + max_stall_seconds(swarm))) == 5
+    assert count_due_records(swarm, after_end(50 + max_stall_seconds(swarm))) == 10
 
 
 @pytest.mark.parametrize(

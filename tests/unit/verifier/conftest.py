@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.protocol.market import LeaseId
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from testbed.scripted_job import LocalStage
 
@@ -31,16 +30,12 @@ def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def drawn(monkeypatch: pytest.MonkeyPatch) -> set[tuple[int, LeaseId]]:
-    """Lets a test choose the draws of the first verifier, as pairs of a training round from 1 and a worker."""
-    chosen: set[tuple[int, LeaseId]] = set()
-    accounts: list[str] = []
+def keeps_newest(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Rigs the draw. A sample keeps its first update, or its newest at the verifiers whose accounts a test adds."""
+    accounts: set[str] = set()
 
-    def choose(spec: Any, record: Any, _block_hash: str, *, verifier: str, **_: Any) -> list[Any]:
-        accounts.append(verifier)
-        number = max(record.cursors) // spec.training.local_steps
-        is_first = verifier == min(accounts, key=str.lower)
-        return [work for work in record.work if is_first and (number, work.worker) in chosen]
+    def replaces(reservoir: Any, *_: Any) -> bool:
+        return reservoir._session.participant.account in accounts
 
-    monkeypatch.setattr("verifier.audits.draws.list_draws", choose)
-    return chosen
+    monkeypatch.setattr("verifier.audits.reservoir.Reservoir._replaces", replaces)
+    return accounts

@@ -6,12 +6,15 @@ import math
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.utils.errors import ConfigError
+from testbed.machines import MACHINES
 from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import (
     CONTACT_SECONDS,
@@ -19,6 +22,7 @@ from tests.unit.worker.support import (
     accepted_job,
     verifier_status,
 )
+from verifier.jobs import acceptance
 from verifier.jobs.acceptance import require_fair_terms, require_room
 from verifier.jobs.capacity import Candidate, Resources, choose_jobs, has_threshold, queue_position
 
@@ -60,6 +64,24 @@ def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short:
 
     with pytest.raises(ConfigError, match=subject) if short else nullcontext():
         require_fair_terms(spec, terms, **costs, paid_seconds=10, start_seconds=5)
+
+
+@pytest.mark.parametrize(("is_pool", "replicas", "is_refused"), [(True, 2, True), (False, 2, False), (True, 1, False)])
+def test_only_the_swarm_of_a_pool_is_refused_without_slashing(
+    monkeypatch: pytest.MonkeyPatch, is_pool: bool, replicas: int, is_refused: bool
+) -> None:
+    for name in ("ChildProcess", "_download_inputs", "_find_model_marker", "_inspect"):
+        monkeypatch.setattr(acceptance, name, Mock())
+    monkeypatch.setattr(acceptance, "call_all", lambda _, function, *arguments, **__: [function(*arguments)])
+    participant = Mock()
+    participant.chain.network.slashes_in.return_value = False
+    participant.chain.pools.find_pool.return_value = Mock() if is_pool else None
+    participant.coordinator.get_listings.return_value = []
+    job, spec = Mock(is_accepted=False, submitter=""), make_spec(replicas=replicas)
+    policy = JobPolicy(machine=MACHINES["cpu"].model_copy(update={"classes": (spec.compute_class,)}))
+
+    with pytest.raises(ConfigError, match="needs slashing") if is_refused else nullcontext():
+        acceptance.inspect_job(participant, job, spec, policy)
 
 
 def test_only_verifiers_in_contact_and_in_the_right_state_count_for_the_threshold() -> None:

@@ -234,7 +234,7 @@ def test_false_tokens_with_signed_scores_fail_their_audit(start: StartJob) -> No
 
 
 def test_a_swarms_sampled_steps_are_replayed_after_their_record(start: StartJob) -> None:
-    job = start(replicas=2, num_audits=1000)
+    job = start(replicas=2, steps=20, samples_per_record=2)
     job.train_round(lies={FIRST: SMALL_LIE[0]})
 
     assert job.reported == [FIRST]

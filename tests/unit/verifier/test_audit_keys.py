@@ -78,15 +78,10 @@ def test_the_first_of_two_wrong_keys_is_blamed_whichever_is_drawn(
 
 
 @pytest.mark.slow
-def test_peers_confirm_a_wrong_key_that_one_verifier_draws(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = start_job(replicas=2, local_steps=2, num_verifiers=3)
-    first = job.parties[0].account
-    monkeypatch.setattr(
-        "verifier.audits.draws.list_draws",
-        lambda _spec, record, _hash, verifier, **_: record.work if verifier == first else (),
-    )
+def test_peers_confirm_a_wrong_key_that_one_verifier_draws(start_job: StartJob, keeps_newest: set[str]) -> None:
+    job = start_job(replicas=2, local_steps=2, steps=80, num_verifiers=3)
+    keeps_newest.add(job.parties[0].account)
+    job.train_round()
     job.train(change=state_key(WRONG))
     job.train(replica=1)
     job.train_round()

@@ -64,7 +64,7 @@ class FailingDisk:
 
 def train_with_a_cheat(start_job: StartJob, disk: FailingDisk) -> ScriptedJob:
     """Run two rounds. The second has a false update, which an audit after the record finds."""
-    job = start_job(replicas=2, local_steps=2, steps=12, num_audits=12)
+    job = start_job(replicas=2, local_steps=2, steps=12, samples_per_record=2)
     for lies in ({}, {CHEAT: ("gradient", scale(0.5))}):
         job.train_round(lies=lies, settle=False)
         disk.settle(job)

@@ -1,6 +1,6 @@
 """A cheat that holds all slots of a swarm tries to take its budget without computing a step.
 
-First it sends the embedding as its change of weights, in updates of one step, which are seldom drawn. The embedding
+First it sends the embedding as its change of weights, in updates of one step. The embedding
 shrinks until an honest step overflows. From then on it sends noise in updates of all steps, whose replays give NaN.
 Whenever a slot is dropped, the cheat claims it again with a new account.
 """
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import fmean
 
 import pytest
 import torch
@@ -23,25 +22,22 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
-from sentinel_market.node.estimates.deterrence import count_deterring_audits
 from sentinel_market.protocol.causes import Cause
 from testbed.in_memory import JOB
 from testbed.models import load_test_model, write_model
-from testbed.scripted_job import PRICE, ROUNDS, ScriptedJob
+from testbed.scripted_job import ROUNDS, ScriptedJob
 
-STEPS, LOCAL_STEPS, NUM_AUDITS = 2048, 32, 8
+STEPS, LOCAL_STEPS = 2048, 32
 BRIEF = replace(ROUNDS, seconds=1)
-STAKE = 640 * PRICE
-"""The smallest stake with which a verifier accepts these audits."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of the attack. `profit` is the cheat's pay minus its slashes and deposits, in the pay of one step."""
+    """The result of the attack."""
 
     paid_steps: int
     num_slashes: int
-    profit: float
+    released_steps: int
     has_diverged: bool
 
 
@@ -85,11 +81,7 @@ def make_start(model: ModelSection, embedding_scale: float) -> Checkpoint:
 def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_scale: float = 1.0) -> Outcome:
     start = make_start(model, embedding_scale)
     settings = {"steps": STEPS, "local_steps": LOCAL_STEPS, "learning_rate": 0.5, "schedule": "constant"}
-    job = ScriptedJob(
-        model, directory, replicas=2, num_audits=NUM_AUDITS, rounds=BRIEF, start_states=[start], **settings
-    )
-    assert count_deterring_audits(job.spec, STAKE, PRICE) == NUM_AUDITS
-    job.chain.block_hash = f"0x{seed:064x}"
+    job = ScriptedJob(model, directory, replicas=2, seed=seed, rounds=BRIEF, start_states=[start], **settings)
     job.start()
     [stage], cached = job.build_stages(), CachedState()
     source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
@@ -108,11 +100,9 @@ def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_sca
             job.forge(replica.replica, state.weights, change, steps=replica.steps if has_diverged else 1)
         assert job.wait_for_record(limit=200)
 
-    leases = [job.chain.get_lease(JOB, lease) for lease in job.workers]
     num_slashes = sum(ruling.outcome == "upheld" for ruling in job.judge_reports())
-    deposits = sum(lease.burnt for lease in leases) * job.chain.terms.deposit
-    profit = (sum(lease.earned for lease in leases) - num_slashes * STAKE // 2 - deposits) / PRICE
-    outcome = Outcome(job.records[-1].total_steps, num_slashes, profit, has_diverged)
+    released_steps = job.snapshot.job.payroll.steps.released
+    outcome = Outcome(job.records[-1].total_steps, num_slashes, released_steps, has_diverged)
     print(f"seed {seed}: {len(job.records)} records, {outcome}")  # noqa: T201
     if outcome.paid_steps < STEPS:
         assert job.last_vote.failure.cause is Cause.DIVERGED
@@ -124,11 +114,11 @@ def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection
 
     assert outcome.paid_steps < STEPS
     assert outcome.num_slashes > 0
+    assert outcome.released_steps == 0
 
 
 @pytest.mark.soak
-def test_the_drain_loses_money_on_average_and_never_ends_as_a_success(model: ModelSection, tmp_path: Path) -> None:
+def test_the_drain_earns_nothing(model: ModelSection, tmp_path: Path) -> None:
     outcomes = [play_drain(model, tmp_path / str(seed), seed=seed) for seed in range(5)]
 
-    assert all(outcome.paid_steps < STEPS for outcome in outcomes)
-    assert fmean(outcome.profit for outcome in outcomes) < 0
+    assert [outcome.released_steps for outcome in outcomes] == [0] * 5

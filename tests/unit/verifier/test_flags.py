@@ -1,4 +1,4 @@
-"""A swarm's flags: the own-rows cosine behind the record, and the place of a flag among the draws."""
+"""A swarm's flags: the own-rows cosine behind the record, and the place of a flag among the samples."""
 
 from __future__ import annotations
 
@@ -10,28 +10,33 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from sentinel_market.engine.steps.merge import merge_round
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import AuditMessage
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.own_rows import measure_cosines
 from sentinel_market.verification.proofs import open_proof
 from testbed.scripted_job import FIRST, ScriptedJob, StartJob, scale
-from tests.unit.verifier.test_draws import (
+from tests.unit.verifier.samples import (
+    EACH_ROUND,
     LOCAL,
     NUDGE,
     SECOND,
     THIRD,
-    Drawn,
+    TWO_ROUNDS,
     delete_workers_blobs,
     finish_replays,
     hold_replays,
+    read_pay,
 )
+from verifier.audits.auditor import Auditor
 
 pytestmark = pytest.mark.usefixtures("toy_model")
 
-FOUR = {"replicas": 4, "local_steps": 2}
+FOUR = LOCAL | {"replicas": 4}
 
 
 @pytest.fixture
@@ -63,16 +68,47 @@ def test_a_flag_is_audited_before_the_record_only_without_local_steps(
 
 
 @pytest.mark.usefixtures("flag_everything")
-@pytest.mark.parametrize(("lag", "num_draws", "place"), [(1, 1, 1), (2, 1, 0), (2, 2, 1), (3, 2, 0)])
-def test_one_flag_goes_ahead_of_the_draws_only_if_each_draw_keeps_a_round(
-    start_job: StartJob, drawn: Drawn, lag: int, num_draws: int, place: int
+def test_flags_get_a_quarter_of_the_replays_while_samples_wait(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = start_job(**FOUR, lag=lag)
-    drawn.update((1, worker) for worker in (FIRST, SECOND)[:num_draws])
+    job = start_job(**EACH_ROUND | {"samples_per_record": 1})
+    prepare = Mock(wraps=Auditor._prepare)
+    monkeypatch.setattr(Auditor, "_prepare", lambda *args: prepare(*args))
+    hold_replays(job)
     job.train_round()
-    job.wait(2)
+    for _ in range(7):  # Each replay takes a round.
+        job.train_round()
+        job.verifiers[0].replays.run()
+        job.settle()
 
-    assert [replay in drawn for replay in list_replayed(job)] == [index != place for index in range(num_draws + 1)]
+    are_flags = [call.args[1].trigger is Trigger.EMA_CHECK for call in prepare.call_args_list]
+    assert are_flags == [True, False, False, False] * 2
+
+
+@pytest.mark.usefixtures("flag_everything", "keeps_newest")
+@pytest.mark.parametrize("false_round", [0, 1], ids=["the drawn update", "the flag"])
+def test_a_flag_can_fail_its_sample_but_not_pass_it(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, false_round: int
+) -> None:
+    job = start_job(**TWO_ROUNDS)
+    choices = iter([1, 0])  # The cheat is flagged only in the second round.
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[next(choices)])
+    for number in range(2):
+        job.train_round(lies={FIRST: NUDGE} if number == false_round else {})
+
+    assert read_pay(job) == StepTotals(frozen=4)
+
+
+def test_the_update_that_raised_the_loss_most_is_replayed_at_once(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(**LOCAL)
+    monkeypatch.setattr(
+        "verifier.rounds.swarm.merge_round", lambda *a, **k: replace(merge_round(*a, **k), left_out=(1, 0))
+    )
+    job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
+
+    assert [(finding.accused, finding.trigger) for finding in job.findings] == [(SECOND, Trigger.LEFT_OUT)]
 
 
 @pytest.mark.usefixtures("flag_everything")
@@ -90,21 +126,9 @@ def test_a_running_flag_outlives_records_and_a_waiting_flag_lapses(start_job: St
 
 
 @pytest.mark.usefixtures("flag_everything")
-def test_a_running_flag_yields_to_a_draw_that_holds_up_the_next_vote(start_job: StartJob, drawn: Drawn) -> None:
-    job = start_job(**LOCAL)
-    drawn.add((2, SECOND))
-    hold_replays(job)
-    for _ in range(2):
-        job.train_round()
-    finish_replays(job)
-
-    assert list_replayed(job)[0] == (2, SECOND)
-
-
-@pytest.mark.usefixtures("flag_everything")
 def test_a_caught_cheat_does_not_shield_another_cheat(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_job(**FOUR)
-    monkeypatch.setattr("verifier.audits.draws.secrets.choice", lambda flags: flags[0])
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[0])
     hold_replays(job)
     job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
     job.verifiers[0].replays.run()  # Only the metric ends. The first flag's replay lasts until after the next record.
@@ -140,30 +164,30 @@ def test_the_metric_reads_the_disk_behind_the_record_and_its_flag_leads_to_a_rep
     assert finding.ema.metric == "own_rows_cosine"
 
 
-def test_a_failure_of_the_metric_costs_no_draw(
-    start_job: StartJob, drawn: Drawn, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_failure_of_the_metric_costs_no_sample(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    job = start_job(**FOUR, lag=2)
-    drawn.add((1, FIRST))
+    job = start_job(**FOUR | {"steps": 80})
     crashes = Mock(side_effect=ProcessFailedError("it has crashed"))
     monkeypatch.setattr(job.verifiers[0].stages[0], "compute_layer_gradient", crashes)
     with caplog.at_level(logging.WARNING):
         job.train_round()
         job.train_round()
 
-    assert list_replayed(job) == [(1, FIRST)]
-    assert job.paid_steps() == 4
+    assert read_pay(job) == StepTotals(released=4)
     assert crashes.call_count == caplog.text.count("own-rows cosine has failed") == 2
 
 
-def test_the_metric_yields_to_a_draw_that_holds_up_the_next_vote(
-    start_job: StartJob, drawn: Drawn, monkeypatch: pytest.MonkeyPatch
+def test_the_metric_yields_to_a_sample_that_holds_up_the_next_vote(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = start_job(**FOUR)
-    drawn.add((1, FIRST))
+    job = start_job(**FOUR | {"steps": 80})
     measure = Mock(return_value=np.eye(4))
     monkeypatch.setattr("verifier.audits.own_rows.measure_cosines", measure)
-    job.train_round()
+    hold_replays(job)
+    for _ in range(4):
+        job.train_round()
+    finish_replays(job)
     assert measure.call_count == 0
 
     job.train_round()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -11,16 +13,23 @@ import torch
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.models import store
+from sentinel_market.engine.models.folder import describe_folder
 from sentinel_market.engine.steps.inputs import training_config
-from sentinel_market.node.policy import ModelPolicy
+from sentinel_market.node import rank
+from sentinel_market.node.maintenance import remove_old_files
+from sentinel_market.node.policy import JobPolicy, ModelPolicy
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from testbed.machines import MACHINES
-from testbed.models import make_job_spec, with_corpus
+from testbed.models import cpu_class, make_job_spec, with_corpus
 from testbed.pipeline import batch_rows
-from testbed.scripted_job import StartJob
+from testbed.scripted_job import StartJob, SteppedSession
 from testbed.small_job import make_listing
-from verifier.jobs.acceptance import Inspection, _inspect, _read_court
+from tests.unit.engine.models.test_hub import Hub, hub, strangers_model
+from verifier.jobs.acceptance import Inspection, _inspect, _read_court, inspect_job, start_job_process
+
+__all__ = ["hub"]
 
 NUM_ROWS, SHORT, LONG = 1024, 2, 16
 
@@ -120,3 +129,50 @@ def test_only_admitted_verifiers_that_serve_the_model_can_judge(
 def test_a_checkpoint_must_be_uploaded_before_the_workers_give_up(lora: ModelSection) -> None:
     with pytest.raises(ConfigError, match="checkpoint"):
         inspect(make_job_spec(lora), Corpus(make_rows([]), make_rows([])), {}, uplink=10)
+
+
+@pytest.fixture
+def without_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Inspect a job and fetch its model in this process, which has the stand-in for the Hub."""
+
+    def fetch_model(spec: JobSpec, *_: Any, policy: ModelPolicy, **__: Any) -> None:
+        rank.admit_job(spec, policy, "verifier", 1)
+        rank.fetch_base_model(spec, None, policy)
+
+    monkeypatch.setattr("verifier.jobs.acceptance.JobProcess", fetch_model)
+    monkeypatch.setattr("verifier.jobs.acceptance.call_all", lambda _, function, *args, **__: [function(*args)])
+    monkeypatch.setattr("verifier.jobs.acceptance.ChildProcess", Mock())
+    monkeypatch.setattr("verifier.jobs.acceptance.limit_memory", Mock())
+
+
+@pytest.mark.usefixtures("toy_model", "without_children")
+def test_a_swarms_base_model_outlasts_its_withdrawal_and_other_downloads_until_the_job_is_deleted(
+    post_job: StartJob, hub: Hub, folders: dict[str, Path], tmp_path: Path
+) -> None:
+    scripted = post_job(replicas=2, num_verifiers=2)
+    scripted.accept()
+    verifier, latecomer = scripted.parties
+    job = scripted.chain.get_job()
+    spec = replace(scripted.spec, model=strangers_model(tmp_path))
+    policy = JobPolicy(machine=MACHINES["cpu"].model_copy(update={"classes": (cpu_class(),)}))
+    start_job_process(verifier, job, spec, policy)
+    other = describe_folder(folders["gpt-2"], "other")
+
+    def unload_and_make_room() -> None:
+        store.open_model(other)
+        tensors = other.tensors.values()
+        store.make_room(other, tensors, max_bytes=store.missing_bytes(other, tensors))
+
+    SteppedSession(verifier, job.id, scripted.spec).outbox.release(["an earlier round"])
+    hub.needs_token = True
+    with pytest.raises(JobUnavailableError):
+        unload_and_make_room()
+    without_disk = replace(policy, max_disk_bytes=0)
+    inspect_job(verifier, job, spec, without_disk)
+    start_job_process(verifier, job, spec, without_disk)
+    with pytest.raises(ConfigError, match="--private-for"):  # The other verifiers' acceptance approves nothing here.
+        inspect_job(latecomer, job, spec, policy)
+
+    remove_old_files(verifier, keep=())
+    unload_and_make_room()
+    assert store.list_downloaded_models() == []

@@ -13,7 +13,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.listing import ANY_SUBMITTER
-from sentinel_market.protocol.market import LeaseId, Report
+from sentinel_market.protocol.market import Job, LeaseId, Report
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
     ReplayProof,
@@ -22,7 +22,7 @@ from sentinel_market.protocol.messages import (
     open_envelope,
     sign_message,
 )
-from sentinel_market.utils.errors import DeviceError, ProcessFailedError
+from sentinel_market.utils.errors import DeviceError, DownloadError, ProcessFailedError
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.judge import Ruling
 from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
@@ -317,24 +317,87 @@ def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(
     assert outcomes(job) == ["refused"] * 4
 
 
-def test_a_reporters_largest_stake_is_judged_first_even_after_a_failed_replay(
+def report_decoys(job: ScriptedJob, bench: Bench, job_ids: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the judge see these reported jobs, the newest first. Each decoy has the true job's case, and more stake."""
+    chain, coordinator = job.chain, bench.participant.coordinator
+    get_job, get_lease, list_slashes = chain.get_job, chain.get_lease, chain.list_slashes
+    read_feed = coordinator.read_feed
+    dear = replace(chain.terms, stake=2 * chain.terms.stake)
+
+    def get_any_job(job_id: str = JOB, **_: Any) -> Job:
+        return get_job() if job_id == JOB else replace(get_job(), id=job_id, terms=dear)
+
+    monkeypatch.setattr(chain, "get_job", get_any_job)
+    monkeypatch.setattr(chain, "get_lease", lambda _, lease, **__: get_lease(JOB, lease))
+    monkeypatch.setattr(chain, "list_slashes", lambda _: list_slashes(get_job()))
+    monkeypatch.setattr(coordinator, "get_reported_jobs", lambda: tuple(job_ids))
+    monkeypatch.setattr(coordinator, "get_job_file", lambda _: job.spec)
+    monkeypatch.setattr(coordinator, "read_feed", lambda _, **options: read_feed(JOB, **options))
+
+
+def test_decoys_with_a_higher_stake_and_a_withdrawn_model_delay_a_slash_by_one_attempt_each(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, decoys = catch_cheat(start_job), ["2" * 64]
-    bench, get_job = Bench(job, hangs=True), job.chain.get_job
-    cheap = replace(job.chain.terms, stake=job.chain.terms.stake - 1)
-    # In memory, every job id has the same feed, and so the same case. The newest report is listed first.
-    monkeypatch.setattr(bench.participant.coordinator, "get_reported_jobs", lambda: (*decoys, JOB))
-    job.chain.get_job = lambda job_id, **_: get_job() if job_id == JOB else replace(get_job(job_id), terms=cheap)
+    job = catch_cheat(start_job)
+    bench = Bench(job, hangs=True)
+    older, newer = "2" * 64, "3" * 64
+    report_decoys(job, bench, [JOB, newer, older], monkeypatch)
 
-    bench.advance(1).started[0].progress.replay.set_exception(ProcessFailedError("it has crashed"))
-    bench.advance(1)  # A decoy is judged during the pause.
+    for _ in range(6):
+        item = bench.advance(1).started[-1]
+        if item.job.id == JOB:
+            item.progress.replay.set_result(bench.judge._replay(item))
+            break
+        job.clock.advance(16 * bench.participant.idle_seconds)  # The download outlasts the other decoy's pause.
+        item.progress.replay.set_exception(DownloadError("the model is gone"))
+    attempts = [item.job.id for item in bench.started]
+    bench.advance()
+
+    assert len(job.chain.slashes) == 1
+    assert attempts == [older, newer, JOB]
+
+
+def test_the_oldest_case_comes_first_although_its_job_was_reported_again(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = catch_cheat(start_job)
+    bench = Bench(job, hangs=True)
+    job_ids = [JOB, "2" * 64]
+    report_decoys(job, bench, job_ids, monkeypatch)
+    bench.advance(1).started[0].progress.replay.set_exception(DownloadError("the model is gone"))
+    job.clock.advance(1)
+    job_ids.insert(1, "3" * 64)
+
+    assert bench.advance(1).started[1].job.id == JOB
+
+
+def test_a_lease_that_has_long_ended_is_judged_while_its_pay_is_held(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    job.train_round()
+    job.leave()
+    job.clock.advance(2 * SLASHABLE_SECONDS)
+    post_report(job, job.parties[0])
+    (item,) = (bench := Bench(job, hangs=True)).advance().started
+
+    job.clock.advance(job.chain.terms.deadline + 2 * SLASHABLE_SECONDS)
+    item.progress.replay.set_exception(DownloadError("the model is gone"))
+    bench.advance()
+    job.chain.resolve_sample(JOB, 1, release=True)
     job.clock.advance(TURN_SECONDS)
-    decoys.insert(0, "3" * 64)
-    bench.started[1].progress.replay.set_exception(ProcessFailedError("it has crashed"))
-    bench.advance(1)
+    assert len(bench.advance().started) == 1
 
-    assert [item.job.id for item in bench.started] == [JOB, "2" * 64, JOB]
+
+def test_later_cases_against_an_account_wait_a_turn_also_in_another_lease(start_job: StartJob) -> None:
+    job = start_job()
+    job.leave()
+    post_report(job, job.parties[0])
+    post_report(job, job.parties[0], accused=job.claim(0, job.workers[FIRST]))
+    bench = Bench(job, hangs=True).advance()
+    bench.started[0].progress.replay.set_exception(DownloadError("the model is gone"))
+
+    assert len(bench.advance().started) == 1
+    job.clock.advance(TURN_SECONDS)
+    assert bench.advance().started[1].case.report.accused == LeaseId(0, 2)
 
 
 def test_an_unexpected_error_in_one_job_does_not_stop_the_cases_of_the_others(

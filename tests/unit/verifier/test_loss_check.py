@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +12,7 @@ from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from testbed.honest import train_on_records
-from testbed.scripted_job import FIRST, StartJob, scale
+from testbed.scripted_job import ROUNDS, StartJob, scale
 
 LIAR = LeaseId(2, 1)
 
@@ -19,17 +20,16 @@ LIAR = LeaseId(2, 1)
 @pytest.fixture
 def strict_fence(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep only the updates with which the loss falls, because that of the tiny model hardly moves."""
-    monkeypatch.setattr("sentinel_market.engine.steps.merge.LOSS_FENCE", -100.0)
+    monkeypatch.setattr("sentinel_market.engine.steps.merge.LOSS_FENCE", 1e-9)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("strict_fence")
-def test_all_verifiers_leave_out_a_harmful_update_and_pay_it(start_job: StartJob) -> None:
-    job = start_job(replicas=3, local_steps=2, num_verifiers=3)
-    job.train_round(skip=[FIRST], lies={LIAR: ("gradient", scale(-1))})
-    job.leave(FIRST)
-    if not job.paid_steps(LIAR):
-        job.wait_for_record()
+def test_all_verifiers_leave_out_a_harmful_update_and_record_it(start_job: StartJob) -> None:
+    job = start_job(replicas=3, local_steps=2, num_verifiers=3, rounds=replace(ROUNDS, seconds=2))
+    job.train(replica=1, local_steps=1, settle=False)
+    job.train(replica=2, lies={0: ("gradient", scale(-1))})
+    job.wait_for_record(limit=30)
 
     assert {vote.left_out for vote in job.messages(VoteMessage) if vote.record.work} == {(2,)}
     assert job.paid_steps(LIAR) == 2
@@ -48,7 +48,7 @@ def test_a_local_run_leaves_out_the_same_honest_updates(start_job: StartJob) -> 
 
 
 @pytest.mark.slow
-def test_a_check_that_keeps_crashing_ends_the_job_and_pays(start_job: StartJob) -> None:
+def test_a_check_that_keeps_crashing_ends_the_job_and_records_its_steps(start_job: StartJob) -> None:
     job = start_job(replicas=2, local_steps=2)
     job.verifiers[0].stages[0].load_weights = Mock(side_effect=ProcessFailedError("it has crashed"))
     job.train_round()

@@ -24,7 +24,6 @@ from sentinel_market.protocol.messages import (
     StepEvidence,
 )
 from sentinel_market.utils.errors import ConfigError, SpecError
-from sentinel_market.verification.draw import list_draws
 from testbed.honest import train_on_records
 from testbed.in_memory import JOB
 from testbed.machines import MACHINES
@@ -45,12 +44,8 @@ MIXED = {
     "portable_slots": [1],
     "rounds": replace(ROUNDS, seconds=5),
 }
+ALL_REPLAYED = MIXED | {"steps": 40, "samples_per_record": 2}
 EACH_CLASS = pytest.mark.parametrize("lease", [NATIVE, PORTABLE], ids=["native", "portable"])
-
-
-@pytest.fixture
-def draw_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("verifier.audits.draws.list_draws", lambda _, record, *__, **___: record.work)
 
 
 def finish_round(job: ScriptedJob, **options: Any) -> None:
@@ -109,10 +104,9 @@ def test_the_portable_class_has_its_own_precision_steps_and_time_for_a_step(post
     assert portable.checked().classes == [portable_class()]
 
 
-@pytest.mark.usefixtures("draw_everything")
 @pytest.mark.parametrize("audit", ["sample", "all"])
 def test_each_update_is_audited_in_its_own_class(start_job: StartJob, audit: str) -> None:
-    job = start_job(**MIXED, audit=audit)
+    job = start_job(**ALL_REPLAYED, audit=audit)
     finish_round(job)
 
     assert (job.paid_steps(NATIVE), job.paid_steps(PORTABLE)) == (4, 2)
@@ -134,19 +128,17 @@ def test_a_job_whose_workers_all_took_one_class_has_the_bits_of_that_class(
     assert job.rebuild()[0].digest() == honest.digest()
 
 
-@pytest.mark.usefixtures("draw_everything")
 @EACH_CLASS
 def test_a_cheat_in_each_class_is_slashed(start_job: StartJob, lease: LeaseId) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     finish_round(job, lies={lease: NUDGE})
     Bench(job).advance()
 
     assert [slash.report.accused for slash in job.chain.slashes] == job.reported == [lease]
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_a_worker_that_computes_in_another_class_than_it_signs_is_slashed(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     job._stages_by_class[portable_class().id] = job.build_stages()
     finish_round(job)
 
@@ -250,9 +242,8 @@ def test_verifiers_agree_on_a_worker_that_signs_the_other_class_after_a_lost_fee
     assert job.paid_steps(PORTABLE) == 4
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_a_cheat_does_not_escape_by_changing_its_class_after_a_lost_feed(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     job.verifiers[0].replays.is_held = True
     finish_round(job, lies={PORTABLE: NUDGE})
     job.storage.lose()
@@ -269,13 +260,11 @@ def test_a_cheat_does_not_escape_by_changing_its_class_after_a_lost_feed(start_j
 @pytest.mark.slow
 @EACH_CLASS
 def test_a_peer_replays_a_finding_in_the_class_of_its_evidence(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, lease: LeaseId
+    start_job: StartJob, keeps_newest: set[str], lease: LeaseId
 ) -> None:
-    job = start_job(**MIXED, num_verifiers=2)
-    first = job.parties[0].account
-    monkeypatch.setattr(
-        "verifier.audits.draws.list_draws", lambda _, record, *__, verifier, **___: record.work * (verifier == first)
-    )
+    job = start_job(**MIXED, num_verifiers=2, samples_per_record=2)
+    keeps_newest.add(job.parties[0].account)
+    finish_round(job)
     finish_round(job, lies={lease: NUDGE})
     job.wait(3)
 
@@ -295,9 +284,8 @@ def test_a_report_of_nan_is_tested_in_the_class_of_its_lease(
     assert job.records[-1].last == diverges
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_a_judge_rules_only_in_the_classes_that_it_has(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     finish_round(job, lies={NATIVE: NUDGE, PORTABLE: NUDGE})
     make_judge(job, portable_class()).advance(8)
 
@@ -306,18 +294,16 @@ def test_a_judge_rules_only_in_the_classes_that_it_has(start_job: StartJob) -> N
     assert [slash.report.accused for slash in job.chain.slashes] == [PORTABLE]
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_the_class_of_the_false_step_decides_whether_the_network_slashes(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     job.chain.network = replace(job.chain.network, slashing_classes=())
     finish_round(job, lies={NATIVE: NUDGE, PORTABLE: NUDGE})
 
     assert job.reported == [NATIVE]
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_a_judge_does_not_slash_in_a_class_in_which_the_network_does_not(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     finish_round(job, lies={PORTABLE: NUDGE})
     job.chain.network = replace(job.chain.network, slashing_classes=())
     Bench(job).advance()
@@ -325,9 +311,8 @@ def test_a_judge_does_not_slash_in_a_class_in_which_the_network_does_not(start_j
     assert outcomes(job) == ["undecided"]
 
 
-@pytest.mark.usefixtures("draw_everything")
 def test_a_qualifying_step_of_the_other_class_is_no_evidence(start_job: StartJob) -> None:
-    job = start_job(**MIXED)
+    job = start_job(**ALL_REPLAYED)
     finish_round(job, lies={PORTABLE: NUDGE})
     switch_class(job, PORTABLE)
     job.qualify(PORTABLE)
@@ -340,18 +325,6 @@ def test_a_qualifying_step_of_the_other_class_is_no_evidence(start_job: StartJob
     ruling = job.judge_reports()[-1]
     assert ruling.outcome == "refused"
     assert "another compute class" in ruling.reason
-
-
-def test_full_updates_of_the_portable_class_cause_no_extra_draws(start_job: StartJob) -> None:
-    job = start_job(**MIXED | {"local_steps": 20, "portable_slots": [0, 1]}, num_audits=5)
-    finish_round(job)
-    parent, record = job.records[-2:]
-
-    def list_all(spec: Any) -> list[Any]:
-        options = {"roster": parent.roster, "verifier": job.parties[0].account}
-        return [list_draws(spec, record, JOB, link=str(link), **options) for link in range(50)]
-
-    assert list_all(job.spec) == list_all(job.spec.by_class[1])
 
 
 @pytest.mark.parametrize(

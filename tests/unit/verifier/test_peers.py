@@ -71,6 +71,7 @@ def test_a_finding_does_not_wait_for_the_upload_of_its_evidence(start_job: Start
     job.train(3)
     job.train(lies=SMALL_LIE, settle=False)
     job.storage.max_blob_bytes = 8192
+    job.storage.refusal_status = 507  # Evidence beyond a quota would be skipped.
     job.settle()
 
     assert len(job.findings) == 3
@@ -122,7 +123,7 @@ def test_waits_leave_time_to_pay_all_rounds_of_a_closed_job_or_a_departed_worker
     job.train(4)
     if is_closed:  # Either way, steps are paid for another 80 seconds.
         job.chain.close_job(JOB)
-        job.chain._ends_at = int(job.clock.now()) + 80
+        job.chain.jobs[JOB].ends_at = int(job.clock.now()) + 80
     else:
         job.chain.deployment.slashable_period = 160
         job.leave()

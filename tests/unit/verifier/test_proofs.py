@@ -15,7 +15,7 @@ from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
 from tests.unit.verifier.test_audits import choose_round_audit
 
-ALL_DRAWN: dict[str, Any] = {"replicas": 2, "local_steps": 2, "num_audits": 25}
+SWARM: dict[str, Any] = {"replicas": 2, "local_steps": 2}
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +95,7 @@ def test_a_verifier_that_is_killed_in_an_outage_sends_an_ended_swarms_proofs(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("verifier.steps.proofs._BATCH_SIZE", 1)
-    job = start_job(**ALL_DRAWN, steps=8)
+    job = start_job(**SWARM, steps=8, samples_per_record=2)
     job.train_round()
     job.verifiers[0].replays.is_held = True
     job.train_round()
@@ -124,18 +124,14 @@ def test_a_damaged_file_loses_only_its_own_proof(start_job: StartJob) -> None:
     assert len(job.list_proven()) == 3
 
 
-def test_the_failed_and_the_skipped_draw_of_a_cheat_are_settled_by_its_slash(start_job: StartJob) -> None:
-    job = start_job(**ALL_DRAWN, lag=3)
-    job.verifiers[0].replays.is_held = True
+@pytest.mark.slow
+def test_a_failed_sample_needs_no_proof(start_job: StartJob) -> None:
+    job = start_job(**SWARM, steps=4)
     job.train_round(lies={FIRST: SMALL_LIE[0]})
-    job.train_round()
-    job.verifiers[0].replays.is_held = False
     job.wait(2)
-    assert job.tally_audits()[0].unconfirmed == 2
 
-    job.chain._leases[FIRST] = replace(job.chain.get_lease(JOB, FIRST), slashed=True)
-
-    assert_all_proven(job, owed=2)
+    assert job.chain.get_job(JOB).payroll.steps.frozen == 2
+    assert_all_proven(job, owed=1)
 
 
 def test_sent_proofs_take_no_memory(start_job: StartJob) -> None:

@@ -302,10 +302,14 @@ def test_nobody_is_blamed_for_a_lost_shard_that_the_verifier_has_read(
     assert job.dropped == set()
 
 
-def test_an_open_draw_keeps_its_shards(post_shards: PostShards) -> None:
-    job, order = post_shards(replicas=2, steps=8, num_audits=4)
+def test_a_sample_is_settled_after_the_submitter_has_deleted_its_shards(post_shards: PostShards) -> None:
+    job, order = post_shards(replicas=2, steps=8)
     job.start().verifiers[0].replays.is_held = True
-    job.train_round()
+    for _ in range(4):
+        job.train_round()
+    for digest in order:
+        del job.storage.blobs[digest]
+    job.restart_verifier()
+    job.settle()
 
-    kept = {digest for step in job.verifiers[0].loop._state.draws.list_stored_steps() for digest in step.blobs}
-    assert kept.intersection(order) == set(order[:2])
+    assert job.snapshot.job.payroll.steps.released == 8

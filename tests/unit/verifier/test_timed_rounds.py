@@ -10,7 +10,7 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
-from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, scale
 from verifier.steps.cuts import is_cut_due
 
 pytestmark = pytest.mark.usefixtures("toy_model")
@@ -118,15 +118,17 @@ def test_a_worker_that_gives_up_causes_no_replay_while_another_is_at_work(start_
     assert job.verifiers[0].num_runs == [1]  # That is the qualifying step.
 
 
-@pytest.mark.parametrize(("gas_price", "has_ended"), [(1, False), (10**6, True)])
-def test_verifiers_end_a_swarm_whose_records_cost_more_than_it_pays(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, gas_price: int, has_ended: bool
-) -> None:
-    monkeypatch.setattr("sentinel_market.protocol.costs.fees._SPARE_RECORDS", 2)
-    job = start_job(replicas=2)
-    job.chain.network = replace(job.chain.network, gas_price=gas_price)
-    job.train_round()
+@pytest.mark.usefixtures("toy_model")
+def test_false_qualifying_steps_cause_one_record_in_a_rounds_time_and_end_no_job(post_job: StartJob) -> None:
+    job = post_job(replicas=2, rounds=replace(ROUNDS, seconds=2))
+    job.chain.network = replace(job.chain.network, gas_price=10**6)
+    job.accept()
+    job.verifiers = [None]
+    job.restart_verifier()
+    for _ in range(120):
+        if job.snapshot.job.slots[0].vacant:
+            job.qualify(job.claim(0, qualifies=False), ("gradient", scale(2)))
+        job.wait(1)
+        assert not job.records[-1].last
 
-    assert job.paid_steps() == 1
-    assert job.records[-1].last is has_ended
-    assert job.dropped == set()
+    assert 60 <= len(job.records) <= 63

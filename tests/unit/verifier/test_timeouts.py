@@ -444,10 +444,10 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
 
 
 def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_grace_period(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+    start_job: StartJob,
 ) -> None:
-    monkeypatch.setattr("testbed.in_memory.GRACE_SECONDS", 100)
     job = start_job(stages=2)
+    job.chain.deployment.grace_period = 100
     job.train(3)
     job.chain.close_job(JOB)
     del job.worker_states[FIRST]

@@ -1,8 +1,12 @@
-"""No job that a verifier accepts may cost an honest worker its deposit, however odd its settings and its start."""
+"""No job that a verifier accepts may cost an honest worker its deposit, however odd its settings and its start.
+
+And no such job may end as damaged if it learns.
+"""
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -16,12 +20,21 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.values.batches import make_batch
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.utils.errors import MalformedError
+from testbed.honest import train_on_records
 from testbed.models import load_test_model, pairs, write_model
 from testbed.scripted_job import ROUNDS, ScriptedJob
 
 NUM_PARTS, JOBS_PER_PART = 10, 30
+NUM_ROUNDS = 3
+"""So many rounds can damage a job with local steps."""
 SHAPES: list[dict[str, Any]] = [
     {},
     {"stages": 2},
@@ -96,7 +109,7 @@ def post_unusual_job(random: Random, models: list[ModelSection], directory: Path
     return ScriptedJob(
         model,
         directory,
-        steps=2 * settings.get("replicas", 1) * local_steps,
+        steps=NUM_ROUNDS * settings.get("replicas", 1) * local_steps,
         rounds=replace(ROUNDS, seconds=1),
         start_states=[make_start(random, layout) for layout in layouts],
         **settings,
@@ -104,8 +117,8 @@ def post_unusual_job(random: Random, models: list[ModelSection], directory: Path
 
 
 def train_honestly(random: Random, job: ScriptedJob) -> None:
-    """Train for two rounds, unless the job ends. Workers stop after any number of their local steps."""
-    for _ in range(2):
+    """Train for `NUM_ROUNDS` rounds, unless the job ends. Workers stop after any number of their local steps."""
+    for _ in range(NUM_ROUNDS):
         num_records = len(job.records)
         for replica in job.snapshot.plan.replicas:
             job.train(replica=replica.replica, local_steps=random.randint(1, replica.steps), settle=False)
@@ -114,7 +127,35 @@ def train_honestly(random: Random, job: ScriptedJob) -> None:
         assert job.findings == []
         assert job.dropped == set()
         if job.records[-1].last:
-            return
+            break
+    job.wait(10)  # The samples are replayed after their records.
+    assert job.findings == []
+
+
+def is_damaged(job: ScriptedJob) -> bool:
+    causes = [vote.failure.cause for vote in job.messages(VoteMessage) if vote.failure]
+    return job.snapshot.job.payroll.damaged or Cause.DAMAGED in causes
+
+
+def has_learned(job: ScriptedJob, start: list[Checkpoint]) -> bool:
+    """Return whether the job's steps, with none left out, end below the first loss and that of a uniform guess.
+
+    The recorded weights don't tell: at a ruinous rate, the few steps that pass the loss check may still help.
+    """
+    if job.spec.training.learning_rate * job.spec.training.weight_decay >= 1:
+        return False  # Such a decay erases the matrices, which can lower the loss of random weights.
+    stages = job.build_stages()
+    batch = make_batch(job.corpus.train, list(range(64)), 64)
+    losses = []
+    try:
+        end = train_on_records(job.spec, job.corpus, job.records, stages, start=start, checks_loss=False)
+        for states in (start, end):
+            weights = [state.weights for state in states]
+            losses.append(evaluate(stages, weights, batch, config=training_config(job.spec)).loss)
+    except NonFiniteError:
+        return False
+    before, after = losses
+    return after < min(before, math.log(job.spec.model.vocab_size)) - 0.02
 
 
 @pytest.mark.soak
@@ -133,11 +174,16 @@ def test_no_honest_worker_is_fined_in_an_unusual_job(models: list[ModelSection],
             outcomes["refused"] += 1
             continue
         try:
+            start = job.rebuild()
             train_honestly(random, job)
+            assert not (is_damaged(job) and has_learned(job, start))
         except Exception as error:
             error.add_note(f"Seed {seed}: {job.spec.training}")
             raise
-        outcomes[job.failure if job.last_vote.failure else "trained"] += 1
+        if is_damaged(job):
+            outcomes["damaged"] += 1
+        else:
+            outcomes[job.failure if job.last_vote.failure else "trained"] += 1
 
     print(dict(outcomes))  # noqa: T201
     assert outcomes["trained"] > JOBS_PER_PART / 3

@@ -21,11 +21,11 @@ from sentinel_market.protocol.messages import Reason, ValidationLossMessage, Vot
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
-from testbed.scripted_job import FIRST, ScriptedJob, StartJob, overflow
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow
 
 SECOND = LeaseId(1, 1)
 LOCAL = {"replicas": 2, "local_steps": 2}
-ALL_DRAWN = {**LOCAL, "steps": 20, "num_audits": 5}
+ALL_DRAWN = {**LOCAL, "steps": 20, "samples_per_record": 2}
 DIVERGED = Reason(cause=Cause.DIVERGED)
 IN_PADDING = ("gradient", torch.ones_like)
 
@@ -77,7 +77,7 @@ def test_a_replay_that_diverges_ends_no_job_whose_newest_weights_train(start_job
     assert verifier.num_runs == num_runs
 
 
-def test_a_job_whose_final_weights_diverge_is_not_complete_even_without_a_draw(
+def test_a_job_whose_final_weights_diverge_is_not_complete_even_before_any_replay(
     start_job: StartJob, ruined: Checkpoint
 ) -> None:
     job = start_job(**LOCAL, steps=4, start_states=[ruined])
@@ -99,7 +99,7 @@ def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
 
 
 def test_a_tensor_whose_replay_overflows_does_not_shield_its_pipeline(start_job: StartJob) -> None:
-    job = start_job(replicas=2, stages=2, steps=20, num_audits=10)
+    job = start_job(replicas=2, stages=2, steps=20, samples_per_record=4)
     job.verifiers[0].stages[0].lie = ("activation", overflow)
     job.train_round()
 
@@ -192,3 +192,25 @@ def test_a_job_whose_qualifying_step_breaks_a_rule_ends_without_a_drop(post_job:
     assert job.records[-1].last
     assert "not zero between two parameters" in job.failure
     assert job.dropped == set()
+
+
+@pytest.mark.slow
+def test_a_report_of_nan_counts_as_no_update_if_another_replica_delivers(start_job: StartJob) -> None:
+    job = start_job(**LOCAL, rounds=replace(ROUNDS, seconds=5))
+    job.train(replica=0, lies={0: ("gradient", overflow)})
+    job.train(replica=1)
+    job.wait(12)
+
+    assert job.records[-1].cursors == (0, 2)
+    assert job.findings == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_true", [False, True])
+def test_a_report_of_nan_is_tested_if_no_replica_delivers(start_job: StartJob, is_true: bool) -> None:
+    job, nan = start_job(**LOCAL), ("gradient", overflow)
+    job.verifiers[0].stages[0].lie = nan if is_true else None
+    job.train_round(lies={FIRST: nan, SECOND: nan})
+
+    assert job.records[-1].last == is_true
+    assert job.dropped == (set() if is_true else {FIRST})

@@ -17,6 +17,7 @@ from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, ScriptedJob, SteppedSession
+from worker.held_pay import HeldPayLog
 from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError
@@ -55,7 +56,7 @@ class Holder:
         self.verifier_state: Any = "working"
         lease = job.chain.get_lease(JOB, FIRST)
         defaults = {"promised_seconds": None, "min_hourly_pay": 0, "speed": Mock(**{"learn.return_value": 1.0})}
-        self.pay = PayTracker(job.spec, lease, job.clock, **defaults | pay)
+        self.pay = PayTracker(job.spec, lease, job.clock, price=job.chain.terms.price, **defaults | pay)
         self.lease_manager = LeaseManager(
             participant,
             job.chain.get_job(),
@@ -63,6 +64,7 @@ class Holder:
             presence=self.presence,
             availability=self.availability,
             abandoning=self.abandoning,
+            pay_log=HeldPayLog(participant),
             find_other_work=self.find_other_work,
         )
         self.stage = job.build_stages()[0]

@@ -27,7 +27,7 @@ def accepted_job(
     for number, slot in enumerate(job.slots):
         assert slot.newest is not None
         holder = replace(slot.newest, worker=worker_address(number), key=worker_address(number), ends_at=9000)
-        slots.append(replace(slot, newest=holder) if number in held else Slot(vacant=True, price=1, newest=None))
+        slots.append(replace(slot, newest=holder) if number in held else Slot(vacant=True, newest=None))
     terms = replace(job.terms, verifiers=VERIFIERS[:verifiers], threshold=verifiers // 2 + 1)
     times = {"time": 1000, "posted_at": 980, "accepted_at": 990, "closes_at": 8000, "ends_at": 9000}
     return replace(job, **({"terms": terms, "slots": tuple(slots), "rounds": 1} | times | changes))

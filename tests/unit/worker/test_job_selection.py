@@ -8,7 +8,9 @@ from dataclasses import replace
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
@@ -24,7 +26,6 @@ from worker.job_selection import (
     describe_opening,
     find_standstill,
     require_worthwhile,
-    seconds_until_price,
     should_switch,
 )
 
@@ -55,19 +56,17 @@ def test_a_deposit_above_that_of_the_network_is_refused() -> None:
         )
 
 
-def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused(lora: ModelSection) -> None:
+def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(lora: ModelSection) -> None:
     spec = make_job_spec(lora)
     policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12)
 
-    def check(highest_price: int) -> int:
+    def check(price: int) -> int:
         job = accepted_job()
-        job = replace(job, terms=replace(job.terms, highest_price=highest_price))
-        return require_worthwhile(
-            job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit
-        ).min_price
+        job = replace(job, terms=replace(job.terms, price=price))
+        return require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
 
-    min_price = check(policy.hourly_price)
-    assert check(min_price) == min_price
+    min_price = step_price(policy.hourly_price, worker_seconds(spec, policy.machine))
+    assert check(min_price) >= policy.hourly_price
     with pytest.raises(ConfigError, match="--min-pay"):
         check(min_price - 1)
 
@@ -146,21 +145,11 @@ def test_workers_that_all_move_at_once_start_a_job_if_they_are_enough_and_else_c
             assert has_started or (num_workers < min(stages) and places == before), (stages, start)
 
 
-def test_a_worker_takes_the_emptiest_stage_and_there_the_highest_price() -> None:
-    job = accepted_job([0], stages=2, replicas=2)
-    job = replace(
-        job, slots=tuple(replace(slot, price=price) for slot, price in zip(job.slots, (9, 1, 9, 2), strict=True))
-    )
+def test_a_worker_takes_the_emptiest_stage() -> None:
+    job = accepted_job([0, 1, 2], stages=2, replicas=3)
 
-    assert [choose_slot(job, only_slot) for only_slot in (None, 2, 0)] == [3, 2, None]
-
-
-@pytest.mark.parametrize(("price", "seconds"), [(0, 0), (1, 0), (2, 34), (4, 100)])
-def test_the_wait_for_a_price_is_rounded_up(price: int, seconds: int) -> None:
-    job = accepted_job()
-    job = replace(job, terms=replace(job.terms, highest_price=4, auction_period=100))
-
-    assert seconds_until_price(job, 0, price) == seconds
+    assert {choose_slot(job, None) for _ in range(50)} == {3, 5}
+    assert [choose_slot(job, only_slot) for only_slot in (4, 0)] == [4, None]
 
 
 def test_a_swarm_below_its_minimum_stands_still_and_draws_no_worker_from_an_equal_one() -> None:

@@ -60,7 +60,7 @@ def test_a_worker_waits_at_the_limit_of_unrecorded_time(start_job: StartJob) -> 
     assert not holder.pay.may_start_step()
 
 
-def test_the_steps_of_a_run_that_has_ended_are_settled(start_job: StartJob) -> None:
+def test_the_steps_of_a_run_that_has_ended_are_decided(start_job: StartJob) -> None:
     holder = Holder(job := start_job())
     own, other = StepId(job.snapshot.plan.replicas[0].run, 5), StepId("another run", 5)
     for step in (own, other):

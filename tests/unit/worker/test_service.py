@@ -15,7 +15,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
-from sentinel_market.protocol.costs.rates import hourly_price, step_price
+from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.utils.errors import (
@@ -123,21 +123,6 @@ def test_the_stake_of_the_slot_that_a_worker_would_leave_counts(post_job: StartJ
         False,
         True,
     ]
-
-
-def test_a_worker_claims_when_the_auction_reaches_its_price(post_job: StartJob) -> None:
-    job = post_job()
-    price, participant = step_price(10**12, worker_seconds(job.spec, CPU)), job.add_participant()
-    worker = make_worker(participant, hourly_price=10**12)
-    offer(job, opening_price=price - 1, highest_price=price, auction_period=10)
-    assert not worker._search.find_candidates([JOB])
-    assert "not yet risen" in read_reason(job, participant)
-
-    offer(job, opening_price=price)
-    job.clock.advance(9)
-    assert not worker._search.find_candidates([JOB])  # It does not read the chain again until then.
-    job.clock.advance(1)
-    assert worker._search.find_candidates([JOB])
 
 
 @pytest.mark.slow

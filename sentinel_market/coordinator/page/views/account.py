@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.coordinator.history.queries import JobCase
+from sentinel_market.coordinator.page.views.job import PayView
 from sentinel_market.coordinator.page.views.market import ListingView
 from sentinel_market.protocol.history import AccountJob, Drop
-from sentinel_market.protocol.market import Job, Lease
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.settlement import NEVER, Position
 from sentinel_market.utils.amounts import show_amount
 
 
@@ -25,22 +27,23 @@ class MachineView:
 
 @dataclass(frozen=True, kw_only=True)
 class ReservationView:
-    """The stake that a slot reserves while the account holds it, and the deposit within that stake."""
+    """The stake that a job reserves, and the deposit of each claim. `until` is None while pay is held."""
 
     job: int
-    slot: int
     amount: str
     deposit: str
+    until: int | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class AccountJobView:
-    """An account's part in a job. `steps` counts those for which it was paid."""
+    """An account's part in a job. `steps` have been released to it as a worker."""
 
     number: int
     roles: list[str]
     steps: int
     earned: str
+    held: str | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +65,8 @@ class AccountView:
         is_verifier: Whether the account is an admitted verifier.
         is_owner: Whether it admits and removes the verifiers.
         time: The time of the block that was read.
+        pay: Its held, released, frozen, burnt and returned pay as a worker. Only released pay counts as `earned`.
+        late_pay: Why held pay in one of `jobs` is late, by the job's number.
         balance: The amount that it can withdraw from the vault now.
         stake: All its bonded stake, which includes `reserved_stake`.
         unbonding_ends_at: When `unbonding` can be withdrawn, or None if nothing is unbonding.
@@ -78,6 +83,8 @@ class AccountView:
     is_owner: bool
     time: int
     earned: str
+    pay: dict[str, PayView]
+    late_pay: dict[int, str]
     balance: str
     stake: str
     reserved_stake: str
@@ -94,19 +101,25 @@ class AccountView:
     names: dict[str, str]
 
 
-def build_reservation_view(job: Job, lease: Lease) -> ReservationView:
-    """Return the view of a slot that an account holds."""
+def build_reservation_view(job: Job, position: Position) -> ReservationView:
+    """Return the view of an account's stake in a job."""
     return ReservationView(
         job=job.number,
-        slot=lease.id.slot,
-        amount=show_amount(job.terms.stake),
+        until=None if position.reserved_until == NEVER else position.reserved_until,
+        amount=show_amount(position.reserved),
         deposit=show_amount(job.terms.deposit),
     )
 
 
 def build_job_row(row: AccountJob) -> AccountJobView:
     """Return the view of an account's part in a job."""
-    return AccountJobView(number=row.job.number, roles=list(row.roles), steps=row.steps, earned=show_amount(row.earned))
+    return AccountJobView(
+        number=row.job.number,
+        roles=list(row.roles),
+        steps=row.steps,
+        earned=show_amount(row.earned),
+        held=show_amount(row.held) if row.held else None,
+    )
 
 
 def build_report_view(row: JobCase) -> ReportView:

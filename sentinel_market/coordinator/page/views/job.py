@@ -6,7 +6,7 @@ Amounts are text with the currency's symbol, and times are seconds of the chain'
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Literal
 
 from sentinel_market.coordinator.page.views.case import Accusation
@@ -30,6 +30,7 @@ from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
+from sentinel_market.protocol.verdict import Verdict
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.ledger import AuditTally
@@ -39,7 +40,8 @@ from sentinel_market.verification.ledger import AuditTally
 class JobSummary:
     """A job in a list. `name` and `model` are empty without the job file. `spent` includes all fees.
 
-    `state` is "unaccepted", "waiting", "training", "stalled", "closing", "finished" or "ended".
+    `state` is "unaccepted", "waiting", "training", "stalled", "closing" or "settling". In the end it is "finished"
+    for a success, "ended" before the last step, "damaged", or "failed" if too little pay was released.
     """
 
     number: int
@@ -70,15 +72,21 @@ class SlotView:
         state: "training", "waiting" (for another stage, or with the whole job), "joining" (claimed, but not in the
             roster yet, as while a swarm's newcomer catches up), "vacant" or "ended".
         worker: The account that holds the slot, or that held it last in a job that has ended.
-        price: The pay for one step.
         step: The newest step that the worker has sent, counted from 1. A swarm has none.
     """
 
     slot: int
     state: str
     worker: str | None
-    price: str
     step: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class PayView:
+    """Workers' pay in one state. A step of one pipeline stage counts as one."""
+
+    amount: str
+    steps: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,6 +109,11 @@ class JobDetailView:
         pool: The number and the organizer of that pool.
         threshold: The number of verifiers that must sign a round record.
         waits_for: The reason for a wait, a stall or an early end, or "".
+        best_steps: The steps of the best checkpoint. It is None if that checkpoint may have damaged weights.
+        pay: The workers' held, released, frozen, burnt and returned pay.
+        late_pay: Why the oldest held pay is late, or "".
+        unruled_reports: The number of reports without a ruling.
+        money_left: The money in escrow, with the held and the frozen pay. If `is_refunded`, the sum of the refunds.
         skip_reasons: Why workers leave slots vacant while the job trains, or "".
         seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
         settings: Pairs of a title and a value, like `terms`.
@@ -114,7 +127,7 @@ class JobDetailView:
         throughput: Pairs of a round's last step and its tokens per second.
         audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
         tallies: Each verifier's owed and proven audits. Like `audits`, it is empty from a week after the job's end.
-        replayed_steps: The paid steps with a proof of their replay, summed over the stages. None without `tallies`.
+        replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tallies`.
         swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The display names from the machines' listings, by account.
@@ -126,6 +139,11 @@ class JobDetailView:
     verifiers: tuple[str, ...]
     threshold: int
     waits_for: str
+    verdict: Verdict
+    best_steps: int | None
+    pay: dict[str, PayView]
+    late_pay: str
+    unruled_reports: int
     skip_reasons: str
     posted_at: int
     deadline: int
@@ -168,6 +186,9 @@ class FeedProgress:
 
     record: RoundRecord | None
     wait: Wait
+    verdict: Verdict
+    best_steps: int | None
+    late_pay: str
     cursors: Mapping[str, int]
     slot_times: dict[int, tuple[int, int]]
     metric: Literal["loss", "reward"]
@@ -191,13 +212,13 @@ def explain_end(job: Job, statuses: Sequence[Status]) -> str:
     return " ".join(["The job was not accepted.", *refusals])
 
 
-def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, fee_bps: int) -> JobSummary:
+def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, verdict: Verdict, fee_bps: int) -> JobSummary:
     """Return the row of a job in a list."""
     return JobSummary(
         number=job.number,
         name="" if spec is None else spec.name,
         model="" if spec is None else spec.model.name[:100],
-        state=_get_state(job, wait),
+        state=_get_state(job, wait, verdict),
         steps=job.terms.steps,
         recorded_steps=job.recorded_steps,
         budget=show_amount(job.budget),
@@ -209,7 +230,7 @@ def build_job_view(
     job: Job, spec: JobSpec | None, progress: FeedProgress, *, pool: Pool | None, fee_bps: int
 ) -> JobDetailView:
     """Return the view of a job. `pool` is the pool that has paid for the job, if any."""
-    summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
+    summary = summarize_job(job, spec, progress.wait, verdict=progress.verdict, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
     audits = []
@@ -225,6 +246,10 @@ def build_job_view(
         expected_end = newest.time + round(tokens_left / tokens_per_second)
         if expected_end > job.time:
             seconds_left = expected_end - job.time
+    pay = {}
+    for state, steps in asdict(job.payroll.steps).items():
+        pay[state] = PayView(amount=show_amount(steps * job.terms.price), steps=steps)
+    in_escrow = job.budget - job.spent(fee_bps) - job.refund
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
@@ -232,13 +257,18 @@ def build_job_view(
         verifiers=job.terms.verifiers,
         threshold=job.terms.threshold,
         waits_for=progress.wait.text or "",
+        verdict=progress.verdict,
+        best_steps=progress.best_steps,
+        pay=pay,
+        late_pay=progress.late_pay,
+        unruled_reports=progress.audits.unruled_reports if progress.audits else 0,
         skip_reasons=" ".join(progress.wait.skips),
         posted_at=job.posted_at,
         deadline=job.closes_at,
         ended_at=job.ends_at if job.has_ended else None,
         seconds_to_deadline=max(0, job.closes_at - job.time),
         seconds_left=seconds_left,
-        money_left=show_amount(job.budget - job.spent(fee_bps)),
+        money_left=show_amount(job.refund if job.refunded else in_escrow),
         is_refunded=job.refunded,
         settings=[] if spec is None else list_training_settings(spec),
         terms=list_terms(job.terms),
@@ -261,8 +291,14 @@ def build_job_view(
     )
 
 
-def _get_state(job: Job, wait: Wait) -> str:
-    if job.recorded_steps >= job.terms.steps:
+def _get_state(job: Job, wait: Wait, verdict: Verdict) -> str:
+    if verdict.state == "damaged":
+        return "damaged"
+    if job.is_over and not job.is_settled:
+        return "settling"
+    if verdict.state == "unreleased":
+        return "failed"
+    if verdict.state == "success":
         return "finished"
     if job.has_ended:
         return "ended"
@@ -279,6 +315,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     """Return a job's recipe, as pairs of a title and a value."""
     model = spec.model
     training = spec.training
+    sampling = "A sample of each worker's held steps" if spec.round_kind.holds_pay else "Drawn at random in each stage"
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "All weights"),
         ("Objective", OBJECTIVES[training.objective].title if model.is_pretrained else "Pretraining"),
@@ -289,7 +326,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Precision", " and ".join(in_class.training.precision for in_class in spec.by_class)),
         ("Gradient quantization", f"{training.bits} bits"),
         ("Steps per round", f"{spec.round_kind.round_steps():,} per replica"),
-        ("Audits", "Every step" if spec.audits_every_step else "Drawn at random in each stage"),
+        ("Audits", "Every step" if spec.audits_every_step else sampling),
     ]
 
 
@@ -299,7 +336,7 @@ def list_terms(terms: Terms) -> list[tuple[str, str]]:
         ("Workers", f"{len(terms.allowed_workers)} invited" if terms.allowed_workers else "Permissionless"),
         ("Stake per slot", show_amount(terms.stake)),
         ("Deposit per claim", show_amount(terms.deposit)),
-        ("Maximum pay per step", show_amount(terms.highest_price)),
+        ("Worker pay per step", show_amount(terms.price)),
         ("Verifier pay per step", show_amount(terms.verifier_price)),
         ("Verifier start fee", show_amount(terms.start_fee)),
         ("Storage fee", show_amount(terms.storage_fee)),
@@ -335,9 +372,7 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
         replica_start = index - index % stages
         is_complete = all(member in holders for member in roster[replica_start : replica_start + stages])
         state = "training" if is_complete and not progress.wait.text else "waiting"
-        cells[index] = SlotView(
-            slot=holder.id.slot, state=state, worker=holder.worker, price=show_amount(holder.price), step=step
-        )
+        cells[index] = SlotView(slot=holder.id.slot, state=state, worker=holder.worker, step=step)
     for stage in range(stages):  # The slots that are not in the roster fill the remaining cells of their stage.
         indices = range(stage, len(job.slots), stages)
         free_indices = [index for index in indices if index not in cells]
@@ -359,5 +394,5 @@ def _build_idle_slot(job: Job, number: int, *, is_stalled: bool) -> SlotView:
     else:
         state = "waiting" if is_stalled else "joining"
     if slot.newest is None or state == "vacant":
-        return SlotView(slot=number, state=state, worker=None, price=show_amount(slot.price))
-    return SlotView(slot=number, state=state, worker=slot.newest.worker, price=show_amount(slot.newest.price))
+        return SlotView(slot=number, state=state, worker=None)
+    return SlotView(slot=number, state=state, worker=slot.newest.worker)

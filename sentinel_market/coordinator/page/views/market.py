@@ -58,7 +58,7 @@ class OpenJobView:
     Attributes:
         slots: The number of slots: one for each stage of each replica.
         stake: The stake that one slot reserves.
-        step_price: The highest pay for one step among the vacant slots.
+        step_price: The pay for one step of one slot.
         hourly_pay: That price per hour, at the job's planned step time.
     """
 
@@ -83,7 +83,7 @@ class ClassView:
 
 @dataclass(frozen=True, kw_only=True)
 class LeaderView:
-    """A worker with its paid steps and its pay for them. A step of one pipeline stage counts as one."""
+    """A worker with its released pay and the steps of that pay. A step of one pipeline stage counts as one."""
 
     account: str
     steps: int
@@ -248,14 +248,13 @@ def build_listing_view(listing: Listing) -> ListingView:
 
 
 def _build_open_job_view(job: Job, spec: JobSpec, summary: JobSummary) -> OpenJobView:
-    prices = [slot.price for slot in job.slots if slot.vacant]
     return OpenJobView(
         summary=summary,
         compute_class=spec.describe_classes(),
         slots=len(job.slots),
-        vacant_slots=len(prices),
+        vacant_slots=sum(slot.vacant for slot in job.slots),
         is_invite_only=bool(job.terms.allowed_workers),
         stake=show_amount(job.terms.stake),
-        step_price=show_amount(max(prices)),
-        hourly_pay=show_amount(hourly_price(max(prices), planned_step_seconds(spec))),
+        step_price=show_amount(job.terms.price),
+        hourly_pay=show_amount(hourly_price(job.terms.price, planned_step_seconds(spec))),
     )

@@ -27,7 +27,7 @@ _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
 
 Outcome = Literal["merged", "audited", "flagged", "left_out", "late", "voided", "rejected", "slashed"]
-"""The fate of a worker's update in a swarm's round. The first four are paid.
+"""The fate of a worker's update in a swarm's round. The first four are recorded.
 
 - audited: A verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
@@ -45,12 +45,12 @@ class SwarmRoundView:
     Attributes:
         steps: The job's steps after it.
         outcomes: The outcome of each slot that had an update to deliver.
-        paid_steps: The steps that the record pays to each of those slots.
+        recorded_steps: The steps that the record has for each of those slots.
     """
 
     steps: int
     outcomes: dict[int, Outcome]
-    paid_steps: dict[int, int]
+    recorded_steps: dict[int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,7 +64,7 @@ class VotedRound:
 
 @dataclass(frozen=True, kw_only=True)
 class DistanceView:
-    """The EMA distance of one tensor in the paid steps, and in the steps that were rejected."""
+    """The EMA distance of one tensor in the recorded steps, and in the steps that were rejected."""
 
     ema: EmaView
     rejected: list[EmaPoint]
@@ -118,23 +118,23 @@ def _build_swarm_round(
     before = voted.before
     after = voted.after
     num_stages = spec.parallelism.stages
-    view = SwarmRoundView(steps=after.steps, outcomes={}, paid_steps={})
+    view = SwarmRoundView(steps=after.steps, outcomes={}, recorded_steps={})
     if not len(before.cursors) == len(after.cursors) == spec.parallelism.replicas:
         return view
     slashed = {accusation.accused for accusation in accusations if accusation.status == "slashed"}
     findings = [accusation.finding for accusation in accusations if accusation.finding]
-    refused_later = {(finding.accused, finding.replica, finding.cursor) for finding in findings if finding.paid}
+    refused_later = {(finding.accused, finding.replica, finding.cursor) for finding in findings if finding.recorded}
     updates = {work.worker: work.newest_update for work in after.work}
 
     for replica in choose_replicas(spec, before.roster, before.cursors):
         members = before.roster[replica * num_stages : (replica + 1) * num_stages]
         cursor = before.cursors[replica]
-        paid_steps = after.cursors[replica] - cursor
+        recorded_steps = after.cursors[replica] - cursor
         for member in members:
             outcome: Outcome = "merged"
             if member in after.faulty or (member, replica, cursor) in refused_later:
                 outcome = "slashed" if member in slashed else "rejected"
-            elif not paid_steps:
+            elif not recorded_steps:
                 outcome = "late" if set(members).isdisjoint(after.faulty) else "voided"
             elif any(replica in vote.left_out for vote in voted.votes):
                 outcome = "left_out"
@@ -143,7 +143,7 @@ def _build_swarm_round(
             elif audits and audits.ledger.is_proven((member, updates.get(member, "")), 0):
                 outcome = "audited"
             view.outcomes[member.slot] = outcome
-            view.paid_steps[member.slot] = paid_steps
+            view.recorded_steps[member.slot] = recorded_steps
     return view
 
 
@@ -177,7 +177,7 @@ def list_distances(
 
 
 def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tuple[int, float]], float | None]:
-    """Return the tokens per second of each round that paid steps, by its last step, and their recent mean."""
+    """Return the tokens per second of each round that has steps, by its last step, and their recent mean."""
     spans = []
     for before, after in pairwise(rounds):
         tokens = (after.steps - before.steps) * spec.step_tokens

@@ -82,7 +82,7 @@ class RunDetailView:
         fee_bps: The coordinator's fee, in basis points of the pay.
         limits: What a backer must know before a pledge.
         workers: Those that have earned most in the job, without those that are banned.
-        checkpoint: The digest of the last paid checkpoint, which is public on the chain.
+        checkpoint: The digest of the last recorded checkpoint, which is public on the chain.
         names: The display names from the machines' listings, by account.
     """
 

@@ -26,6 +26,7 @@ from sentinel_market.engine.stages.checks import require_full_training
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.offloading import OffloadedStage
 from sentinel_market.engine.stages.streaming import StreamedStage
+from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback, compute_update, evaluate, run_passes
 from sentinel_market.engine.values.batches import Batch, LocalSteps, make_batch
@@ -288,3 +289,5 @@ def test_a_child_process_streams(monkeypatch: pytest.MonkeyPatch) -> None:
             model.load_weights(weights)
         found, expected = (model.compute_layer_gradient(rows(), 2, CONFIG) for model in (stage, resident))
         torch.testing.assert_close(found, expected)
+        num_rows = measure_gradient_rows([resident], [weights], chats().train, config=CONFIG)
+        assert measure_gradient_rows([stage], [weights], chats().train, config=CONFIG) == num_rows > 0

@@ -101,8 +101,14 @@ def test_without_any_update_the_momentum_goes_on(model: FirstWeightIsLoss) -> No
     assert float(result.state.weights[0]) == pytest.approx(-0.36)
 
 
-def test_updates_that_repair_the_harm_of_the_momentum_are_kept(model: FirstWeightIsLoss) -> None:
-    assert merge(model, [-0.01, -0.01, 0.01], velocity=-1.0, steps=range(100)).left_out == [2]
+@pytest.mark.parametrize(("rises", "left_out"), [([1.0, -1.125], []), ([1.0, -0.125], [0])])
+def test_a_momentum_that_fails_the_check_by_itself_is_cleared(
+    model: FirstWeightIsLoss, rises: list[float], left_out: list[int]
+) -> None:
+    result = merge(model, rises, velocity=-1.0, steps=range(100))
+
+    assert result.state.first_moment[0] == 0.125
+    assert list(result.left_out) == left_out
 
 
 def test_the_rows_come_from_all_replicas_and_change_with_the_mean(model: FirstWeightIsLoss) -> None:

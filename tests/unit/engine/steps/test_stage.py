@@ -17,7 +17,7 @@ from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_update
 from sentinel_market.verification.rules import find_broken_rule
-from tests.support.toy_model import ToyModel
+from testbed.toy_model import ToyModel
 from tests.unit.support import HonestReplica, corpus
 
 pytestmark = pytest.mark.parametrize("model_type", [StageModel, ToyModel])

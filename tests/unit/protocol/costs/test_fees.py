@@ -12,6 +12,7 @@ import pytest
 from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.protocol.samples import count_priced_samples
 from testbed.small_job import make_spec
 
 GAS = {name: int(gas) for name, gas in json.loads((Path(__file__).parents[3] / "vectors/gas.json").read_text()).items()}
@@ -22,8 +23,12 @@ DAY = 86_400
 
 
 def test_the_estimate_of_a_record_is_just_above_the_measured_gas() -> None:
-    dearest = max(gas for name, gas in GAS.items() if "record" in name or name == "acceptance")
+    dearest = max(gas for name, gas in GAS.items() if name.startswith(("first", "later", "swarm", "acceptance")))
     assert dearest <= fees.record_cost(make_spec(), 3, UNIT_PER_GAS, num_staffed=1) <= 1.25 * dearest
+
+
+def test_the_estimate_of_a_sample_is_just_above_the_measured_gas() -> None:
+    assert GAS["settlement"] <= fees.samples_cost(1, 3, UNIT_PER_GAS) <= 1.25 * GAS["settlement"]
 
 
 def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
@@ -56,6 +61,7 @@ def test_the_verifier_of_two_replicas_is_paid_for_a_record_of_each_update(local_
     rounds = RoundsSection(steps=100, seconds=1)
     spec = replace(make_spec(steps=1000, replicas=2, local_steps=local_steps), rounds=rounds)  # One may stay vacant.
     price = fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=0, busy_seconds=1)
+    price -= fees.samples_cost(count_priced_samples(spec), 3, UNIT_PER_GAS) // spec.training.steps
     assert GAS["later record"] <= price * local_steps <= 1.5 * GAS["later record"]
 
 

@@ -16,6 +16,7 @@ from sentinel_market.engine.models.layout import ParameterSpec, get_parameter_sp
 from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 
@@ -54,6 +55,11 @@ class ToyModel(Stage):
         gradient = self.accumulated_gradient()[self.layer_slice(layer)]
         self._weights.grad = None
         return gradient
+
+    def count_gradient_rows(self, config: TrainingConfig) -> int:
+        gradient = self.accumulated_gradient()
+        self._weights.grad = None
+        return count_distinct_rows(gradient.view(-1, self.section.dim))
 
     def pause_local_steps(self) -> None:
         self._paused = [(self._weights, self._optimizer)]

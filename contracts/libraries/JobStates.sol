@@ -1,0 +1,135 @@
+// SPDX-License-Identifier: Apache-2.0
+pragma solidity ^0.8.28;
+
+import {StakeVault} from "../StakeVault.sol";
+import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {Terms} from "./JobTerms.sol";
+import {LeaseId} from "./RoundRecords.sol";
+import {PayrollTotals, StoredSample} from "./Samples.sol";
+
+// The time of an event that is not scheduled.
+uint40 constant NEVER = type(uint40).max;
+
+struct Job {
+    address submitter;
+    uint40 closesAt; // Slots can be claimed before this time. See `Market._scheduleClose`.
+    uint40 endsAt; // Records are taken before this time.
+    bool claimed; // Whether any slot was ever claimed.
+    bool refunded; // Whether the final refund is made.
+    uint128 budget;
+    uint40 number; // The short number that user interfaces show. It counts from 1.
+    uint40 postedAt;
+    uint40 acceptedAt; // Or 0.
+    bool lacksVerifiers; // Whether a removal of a verifier has ended the job. Only views set it.
+    uint128 paid; // The released and the burnt pay, and the verifiers' earnings. The coordinator's fees come on top.
+    uint32 recordedSteps; // The recorded steps of the stage that has the most.
+    uint32 rounds;
+    uint16 openLeases; // The leases that have neither left nor been dropped.
+    uint48 newestRecordBlock; // The block with the newest `RoundClosed` event, or with `JobPosted` at first.
+    bytes32 newestRecord; // Its digest, or the job's id at first.
+    uint128 refund; // The sum of the refunds so far.
+    PayrollTotals payroll;
+    uint32[] stepsLeft; // The steps that can still be recorded, for each stage.
+}
+
+/// @notice One claim of a slot. The stage of a slot is its number modulo the job's stages.
+struct Lease {
+    address worker;
+    uint40 endsAt; // The lease is over from this time on.
+    bool dropped;
+    bool burnt; // Whether the drop has burnt the deposit.
+    bool slashed; // Whether a report about this lease has slashed its account.
+    address key; // The sender of the claim. It signs the updates, whatever hot key the account names later.
+    uint64 slashedBlock; // The block with the court's `StakeSlashed` event, so that clients need not search.
+    uint128 earned; // The price of its recorded steps, whatever has become of that pay.
+    uint40 claimedAt;
+    uint40 slashableUntil; // Only views set it.
+    bytes32 job;
+    LeaseId id;
+}
+
+/// @notice One account's pay and stake in one job, over all its leases. Pay is counted in steps, as in `StepTotals`.
+/// @dev A claim creates both storage slots, and a swarm's record touches only the first. That keeps wide records cheap.
+struct StoredPosition {
+    uint48 held;
+    uint32 newestSample;
+    bool slashed;
+    bool listed; // Whether the job is in the account's `reservingJobs`.
+    uint16 openLeases; // The leases that have neither left nor been dropped.
+    uint32 burntDeposits; // How many deposits were burnt since the newest claim.
+    uint40 lockedUntil; // One slashable period after the newest failed sample or faulty drop.
+    uint40 leftAt; // When a lease has last left a swarm.
+    uint32 lastLateRound; // The last record that can still have an update of that lease.
+    uint48 released;
+    uint48 frozen;
+    uint48 burnt;
+    uint48 returned;
+    uint16 reservedSlots; // The most slots that it has held at once while the reservation has lasted.
+}
+
+/// @notice All that the market stores about one job.
+struct JobState {
+    bytes32 id;
+    Job job;
+    Terms terms;
+    mapping(uint16 slot => uint32) newestLease;
+    mapping(uint16 slot => mapping(uint32 number => Lease)) leases;
+    mapping(address worker => StoredPosition) positions;
+    mapping(uint32 number => StoredSample) samples;
+}
+
+struct Claim {
+    bytes32 job;
+    LeaseId id;
+}
+
+/// @notice The storage that the market shares with its libraries.
+struct MarketState {
+    mapping(bytes32 job => JobState) jobs;
+    // A worker's claim prunes its two lists. Until then, they also have the leases and reservations that have ended.
+    mapping(address worker => Claim[]) claims;
+    mapping(address worker => bytes32[]) reservingJobs;
+}
+
+/// @notice The market's immutables, which a library cannot read by itself.
+struct Deployment {
+    StakeVault vault;
+    VerifierRegistry registry;
+    address coordinator;
+    uint16 coordinatorFeeBps;
+    uint32 slashablePeriod;
+}
+
+/// @title JobStates
+/// @notice The times at which jobs and leases end.
+/// @dev Deadlines, bans and removals of verifiers end jobs and leases without a transaction of the market. So the
+/// stored end times are only upper bounds, and all rules and views use these functions.
+library JobStates {
+    error UnknownLease(uint16 slot, uint32 lease);
+
+    /// @dev A job ends early when fewer than its threshold of verifiers are still admitted.
+    function endsAt(JobState storage state, VerifierRegistry registry) internal view returns (uint40) {
+        return earlier(state.job.endsAt, registry.quorumEndsAt(state.terms.verifiers, state.terms.threshold));
+    }
+
+    /// @dev A lease ends when its worker leaves, is dropped or is banned, or when the job ends.
+    function leaseEndsAt(Lease storage lease, StakeVault vault, uint40 jobEndsAt) internal view returns (uint40) {
+        uint40 time = earlier(lease.endsAt, jobEndsAt);
+        uint40 bannedAt = vault.bannedAt(lease.worker);
+        return bannedAt == 0 ? time : earlier(time, bannedAt);
+    }
+
+    function requireLease(JobState storage state, uint16 slot, uint32 number) internal view returns (Lease storage) {
+        Lease storage lease = state.leases[slot][number];
+        if (lease.worker == address(0)) revert UnknownLease(slot, number);
+        return lease;
+    }
+
+    function earlier(uint40 a, uint40 b) internal pure returns (uint40) {
+        return a < b ? a : b;
+    }
+
+    function later(uint40 a, uint40 b) internal pure returns (uint40) {
+        return a > b ? a : b;
+    }
+}

@@ -1,0 +1,57 @@
+"""Weights of a Llama from which true steps are cheap. A cheat would steer a swarm to them with false updates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from torch import Tensor
+
+from sentinel_market.engine.models.layout import HEAD, ParameterSpec
+from sentinel_market.engine.steps.stage import StageLayout
+
+
+def _zero_head(_model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Set the last norm and an untied head to zero, so that no layer has a gradient."""
+    if spec.layer == HEAD:
+        values.zero_()
+
+
+def _shrink_mlp(_model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Scale each MLP and its norm down until their results are rounded away."""
+    if ".mlp." in spec.name or ".post_attention_layernorm." in spec.name:
+        values.mul_(1e-7)
+
+
+def _keep_few_neurons(model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Keep only 8 neurons and one attention head alive in each layer."""
+    head_dim = model.section.dim // model.section.settings["num_attention_heads"]
+    num_alive = 8 if ".mlp." in spec.name else head_dim
+    if ".down_proj." in spec.name or ".o_proj." in spec.name:
+        values[:, num_alive:] = 0
+    elif spec.is_hidden_matrix:
+        values[num_alive:] = 0
+
+
+def _copy_first_neuron(_model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Make all neurons of each MLP equal. Together they write as much as the first one did."""
+    if ".down_proj." in spec.name:
+        values[:] = values[:, :1] / values.shape[1]
+    elif ".mlp." in spec.name:
+        values[1:] = values[0]
+
+
+CHEAP_WEIGHTS: Final[Mapping[str, Callable[[StageLayout, ParameterSpec, Tensor], None]]] = {
+    "dead head": _zero_head,
+    "tiny MLP": _shrink_mlp,
+    "few neurons": _keep_few_neurons,
+    "equal neurons": _copy_first_neuron,
+}
+
+
+def make_cheap(model: StageLayout, weights: Tensor, kind: str) -> Tensor:
+    """Return a copy of a stage's weights (fp32, shape [N]) after one of the changes in `CHEAP_WEIGHTS`."""
+    cheap = weights.clone()
+    for spec in model.specs:
+        CHEAP_WEIGHTS[kind](model, spec, spec.view(cheap))
+    return cheap

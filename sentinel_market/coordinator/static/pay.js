@@ -1,0 +1,41 @@
+// The state of workers' pay, and the verdict on a job that follows from it.
+
+import { capitalize, formatCount, plural } from "./format.js";
+import { card, notice, strong, table, twoLines } from "./components.js";
+
+const STATES = {
+  held: "It awaits the audit of its sample.",
+  released: "It belongs to the worker.",
+  frozen: "Its sample failed, or had damaged weights.",
+  burnt: "Another stage of its pipeline was false.",
+  returned: "A slash or the network's owner gave it back to the submitter.",
+};
+const FAILURES = ["damaged", "unfinished", "unreleased"];
+
+export const payCard = (title, pay) =>
+  card(
+    title,
+    { hint: "In a swarm, pay is held until a random one of the worker's updates has passed its replay." },
+    table(Object.keys(STATES), {
+      key: (state) => state,
+      columns: [
+        { title: "State", cell: (state) => twoLines(strong(capitalize(state)), STATES[state]) },
+        { title: "Steps", isNumber: true, cell: (state) => formatCount(pay[state].steps) },
+        { title: "Amount", isNumber: true, cell: (state) => strong(pay[state].amount) },
+      ],
+    }),
+  );
+
+function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summary }) {
+  if (state === "success") return notice("good", `The job is a success, because ${reason}.`);
+  if (state === "settling") return notice("warn", `The job is settling, because ${reason}.`);
+  if (!FAILURES.includes(state) || !summary.recorded_steps) return null;
+  const best = bestSteps === null ? "" : ` Its best checkpoint is at step ${formatCount(bestSteps)}.`;
+  return notice(state === "unfinished" ? "warn" : "bad", `The job is no success, because ${reason}.${best}`);
+}
+
+/** Return a job's verdict, the reason for late pay, and a warning of reports without a ruling. */
+export function payNotices(job) {
+  const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
+  return [verdictNotice(job), notice("warn", job.late_pay), job.unruled_reports > 0 && notice("warn", unruled)];
+}

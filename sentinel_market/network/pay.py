@@ -1,0 +1,63 @@
+"""Read an account's pay in a swarm, for the worker's log and `sentinel status`. Amounts are in base units."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.held_pay import PayWait, explain_held_pay
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.settlement import Outcome, Position, Sample
+from sentinel_market.utils.amounts import brief_amount
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobPay:
+    """An account's position in a job, and its samples that await a settlement, oldest first."""
+
+    job: Job
+    position: Position
+    pending: tuple[Sample, ...]
+
+    @property
+    def amounts(self) -> dict[str, int]:
+        """The held, released, frozen, burnt and returned pay."""
+        return {state: steps * self.job.terms.price for state, steps in asdict(self.position.steps).items()}
+
+    def explain(self, late_pay: Mapping[int, str]) -> PayWait | None:
+        """Return when the held pay is expected, or why it is late. Return None if no pay is held.
+
+        Args:
+            late_pay: The result of `CoordinatorClient.get_late_pay`, which also knows what the verifiers say.
+        """
+        if self.pending and self.job.number in late_pay:
+            return PayWait(late_pay[self.job.number], is_late=True)
+        return explain_held_pay(self.job, self.pending)
+
+    def describe(self) -> str:
+        """Return the amounts as text, with the reason for any loss."""
+        amounts = self.amounts
+        parts = [f"{brief_amount(amounts['held'])} held", f"{brief_amount(amounts['released'])} released"]
+        for state, reason in (
+            ("frozen", "by a failed audit or damaged weights"),
+            ("burnt", "because another stage was false"),
+            ("returned", "to the submitter"),
+        ):
+            if amounts[state]:
+                parts.append(f"{brief_amount(amounts[state])} {state} {reason}")
+        return ", ".join(parts)
+
+
+def read_pay(chain: ChainClient, job: Job, account: str) -> JobPay:
+    """Return an account's pay at the block of `job`. Raises ChainUnavailableError."""
+    position = chain.market.get_position(job.id, account, block=job.block)
+    pending: tuple[Sample, ...] = ()
+    if position.steps.held:
+        # Usually the newest sample has all the held pay, which saves reading the older ones.
+        for first in (position.newest_sample, 1):
+            own = [sample for sample in chain.market.list_samples(job, first) if sample.worker == account]
+            pending = tuple(sample for sample in own if sample.outcome is Outcome.PENDING)
+            if sum(sample.steps for sample in pending) == position.steps.held:
+                break
+    return JobPay(job=job, position=position, pending=pending)

@@ -1,0 +1,87 @@
+"""Checks that a cheat could be slashed, which a pool's swarm demands. The quote and the verifiers call this module.
+
+All functions are pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.node.estimates.machines import find_worker_shortage, workload_on
+from sentinel_market.node.estimates.workload import JobWorkload, downlink
+from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import REPLAY_SHARE
+from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.utils.errors import ConfigError, Obstacle
+from sentinel_market.utils.text import format_duration
+
+
+@dataclass(frozen=True, kw_only=True)
+class CourtState:
+    """A network's means to slash in one job.
+
+    Attributes:
+        slashing: The job's compute classes in which the network slashes.
+        judges: The admitted verifiers that are online, and serve the job's model.
+        countersignatures, slashable_period: See `Deployment`.
+    """
+
+    slashing: tuple[ComputeClass, ...]
+    judges: tuple[Listing, ...]
+    countersignatures: int
+    slashable_period: int
+
+
+def require_judges(spec: JobSpec, court: CourtState, verifiers: Collection[str]) -> None:
+    """Raise ConfigError unless a cheat can be slashed in each class of a job that has these verifiers.
+
+    This builds the model's skeleton, so a verifier calls it in a child process.
+    """
+    for in_class in spec.by_class:
+        obstacle = _find_obstacle(in_class, court, verifiers)
+        if obstacle:
+            raise ConfigError("; ".join(obstacle))
+
+
+def _find_obstacle(spec: JobSpec, court: CourtState, verifiers: Collection[str]) -> Obstacle | None:
+    if spec.compute_class not in court.slashing:
+        return Obstacle(
+            f"a pool's swarm needs slashing, and this network has none in the class {spec.compute_class}",
+            "use --audit all, or another --compute-class",
+        )
+    limit = REPLAY_SHARE * court.slashable_period
+    able = list_able_judges(spec, court)
+    num_judges = len(able)
+    if able.intersection(verifiers):
+        num_judges -= 1  # Any verifier of the job may be the reporter, which cannot countersign.
+    if num_judges < court.countersignatures:
+        return Obstacle(
+            f"a pool's swarm needs slashing, and {num_judges} other verifiers online can replay its evidence "
+            f"within {format_duration(limit)}, where the court needs {court.countersignatures}",
+            "use --audit all or a shorter update, or ask the network's owner for more verifiers or --slashable-minutes",
+        )
+    return None
+
+
+def list_able_judges(spec: JobSpec, court: CourtState) -> set[str]:
+    """Return the accounts of the verifiers that could replay a report of this job in time for a slash."""
+    limit = REPLAY_SHARE * court.slashable_period
+    return {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
+
+
+def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:
+    """Return how long the workload's verifier needs to download a report's evidence and to replay both its steps."""
+    replay_seconds = (1 + spec.training.local_steps) * workload.audit_seconds(spec.training.batch_size)
+    return 8 * evidence_bytes(spec) / downlink(workload.verifier) + replay_seconds
+
+
+def _can_judge(spec: JobSpec, machine: Machine, max_seconds: float) -> bool:
+    if spec.compute_class not in machine.classes or find_worker_shortage(spec, machine):
+        return False
+    return (
+        judge_disk_bytes(spec) <= machine.disk_bytes
+        and judging_seconds(workload_on(spec, machine), spec) <= max_seconds
+    )

@@ -1,0 +1,11 @@
+"""A seeded simulation of a market under attack. `python -m testbed.simulation 7` replays seed 7.
+
+The verifiers' loops and the judges are real. The chain and the coordinator are those of `testbed.in_memory`, the model
+is a `ToyModel`, and the workers are scripted. Everything runs in one thread, on a clock that moves in ticks.
+
+- `scenario` draws the jobs of a seed, and `world` plays them. Start reading at `world.simulate`.
+- `job` runs one job's verifiers and steps, and notes which steps are true and which were replayed.
+- `workers` has the moves of honest workers and of the coalition, and `strategies` says when a cheat lies.
+- `failures` breaks programs and downloads, and `determinism` replaces secrets and threads.
+- `assertions` compares the chain with those notes.
+"""

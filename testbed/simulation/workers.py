@@ -1,0 +1,165 @@
+"""The moves of a job's workers. Honest workers come, train, crash and leave. The coalition makes any legal move."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import Any, Final
+
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.market import Job, Lease, LeaseId
+from sentinel_market.protocol.messages import Signed
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.status import Status
+from sentinel_market.utils.errors import TransactionRejectedError
+from testbed.scripted_job import Lie, scale
+from testbed.simulation.failures import Failure, Failures
+from testbed.simulation.job import SimulatedJob
+from testbed.simulation.strategies import HONEST, STRATEGIES, Turn
+
+_MAX_FALSE_QUALIFICATIONS: Final = 100
+
+
+class Crew:
+    """All workers of one job.
+
+    Attributes:
+        failures: Those of each lease's program.
+        slots_at_claim: The slots that each lease's account held in the job once it had claimed that lease.
+    """
+
+    def __init__(self, job: SimulatedJob) -> None:
+        self.job = job
+        self.failures: defaultdict[LeaseId, Failures] = defaultdict(lambda: Failures(job.clock))
+        self.slots_at_claim: dict[LeaseId, int] = {}
+        self._world = job.world
+        self._unsent: dict[str, list[Signed[Any]]] = {}  # The key is the run, which is one replica's round.
+        self._num_updates: Counter[str] = Counter()
+        self._released: Counter[str] = Counter()  # Each account's released steps at its previous update.
+
+    def move(self) -> None:
+        """Make the moves of one tick."""
+        job = self.job.on_chain
+        if job.has_ended:
+            return
+        if not job.is_closed:
+            self._fill_slots(job)
+        snapshot = self.job.snapshot
+        self._renew_statuses(snapshot)
+        for replica in snapshot.plan.replicas:
+            if replica.run not in self._unsent:
+                self._unsent[replica.run] = self._compute(replica, snapshot.job)
+            self._send(self._unsent[replica.run])
+        for lease in snapshot.job.holders.values():
+            if self._wants_to_leave(lease, snapshot):
+                with suppress(TransactionRejectedError):  # It may be too early.
+                    self.job.chain.leave_slot(job.id, lease.id)
+                    self._world.note("leave", f"job {job.number}, {lease.id}")
+
+    # Claim and leave.
+
+    def _fill_slots(self, job: Job) -> None:
+        world = self._world
+        for slot, state in enumerate(job.slots):
+            if not state.vacant or self.job.on_chain.is_closed:  # A false qualifying step lets the verifiers act.
+                continue
+            if slot >= self.job.plan.num_cheats:
+                returns = state.newest is not None and world.random.random() < 1 / 2
+                self._claim(slot, state.newest.worker if returns else world.open_account(HONEST))
+            elif world.makes_move():
+                self._qualify_falsely(slot)
+            else:
+                # Now and then a member takes another's slot too, so that its stake stands behind several leases.
+                self._claim(slot, self._find_cheat(0 if world.makes_move() else slot))
+
+    def _find_cheat(self, member: int) -> str:
+        """Return the account of a member of the coalition, which opens a new one if the old one is of no more use."""
+        world = self._world
+        account = world.coalition[member]
+        if account in world.chain.books.banned_at or self._is_used_up(account):
+            world.coalition[member] = world.open_account(world.strategies[account])
+        return world.coalition[member]
+
+    def _is_used_up(self, account: str) -> bool:
+        max_updates = STRATEGIES[self._world.strategies[account]].max_updates
+        return max_updates is not None and self._num_updates[account] >= max_updates
+
+    def _claim(self, slot: int, account: str, lie: Lie | None = None) -> None:
+        """Claim a slot with the least stake that the chain accepts, and post the qualifying step."""
+        lease = self.job.claim(slot, self.job.add_participant(account), qualifies=False)
+        self.job.qualify(lease, lie)
+        job = self.job.on_chain
+        self.slots_at_claim[lease] = sum(holder.worker == account for holder in job.holders.values())
+        details = f"job {job.number}, {lease}, {account[:6]} ({self._world.strategies[account]})"
+        self._world.note("qualify falsely" if lie else "claim", details)
+
+    def _qualify_falsely(self, slot: int) -> None:
+        """Cause records without work, for as long as the verifiers free the slot at once."""
+        for _ in range(_MAX_FALSE_QUALIFICATIONS):
+            self._claim(slot, self._find_cheat(slot), ("gradient", scale(2)))
+            self._world.poll_verifiers(self.job, seconds=0)
+            job = self.job.on_chain
+            if job.is_closed or not job.slots[slot].vacant:
+                return
+
+    def _wants_to_leave(self, lease: Lease, snapshot: JobSnapshot) -> bool:
+        world = self._world
+        if Failure.CRASH in self.failures[lease.id]:
+            return False
+        if lease.id in snapshot.laggards or self._is_used_up(lease.worker):
+            return True
+        return world.makes_move(1 / 3 if world.is_honest(lease.worker) else 1)
+
+    def _renew_statuses(self, snapshot: JobSnapshot) -> None:
+        for lease in snapshot.leases.values():
+            if Failure.CRASH not in self.failures[lease.id]:
+                status = Status(role="worker", account=lease.worker, state="working")
+                self.job.storage.statuses[lease.key] = status, self.job.clock.now()
+
+    # Train. A worker that has left still finishes each round whose roster names it.
+
+    def _compute(self, replica: ReplicaPlan, job: Job) -> list[Signed[Any]]:
+        world = self._world
+        lies = {}
+        local_steps = replica.steps
+        for stage, member in enumerate(replica.members):
+            account = self.job.workers[member].account
+            if world.is_honest(account):
+                continue
+            strategy = STRATEGIES[world.strategies[account]]
+            if strategy.lies(self._take_turn(account, stage, job)):
+                lies[stage] = self._choose_output(stage), scale(strategy.factor)
+                world.note("forge", f"job {job.number}, {member}, {lies[stage][0]} for record {job.rounds + 1}")
+            elif strategy.inflates:
+                local_steps = 1
+            if world.makes_move(1 / 2):
+                ticks = self.failures[member].begin(Failure.CRASH, world.random)
+                world.note("withhold", f"job {job.number}, {member}, {ticks} ticks")
+        return self.job.compute_step(replica, lies, local_steps)
+
+    def _take_turn(self, account: str, stage: int, job: Job) -> Turn:
+        position = self.job.chain.get_position(job.id, account)
+        turn = Turn(
+            number=self._num_updates[account],
+            stage=stage,
+            coin=self._world.random.random(),
+            was_just_paid=position.steps.released > self._released[account],
+            closes_next=position.newest_sample == job.payroll.closed_samples + 1,
+        )
+        self._num_updates[account] += 1
+        self._released[account] = position.steps.released
+        return turn
+
+    def _choose_output(self, stage: int) -> str:
+        outputs = ["gradient"]
+        if stage > 0:
+            outputs.append("input_gradient")
+        if stage < self.job.plan.stages - 1:
+            outputs.append("activation")
+        return self._world.random.choice(outputs)
+
+    def _send(self, unsent: list[Signed[Any]]) -> None:
+        """Post a step's messages up to the first of a silent worker, because the later ones depend on it."""
+        while unsent and Failure.CRASH not in self.failures[unsent[0].message.worker]:
+            message = unsent.pop(0).message
+            self.job.post(self.job.workers[message.worker], message)

@@ -1,0 +1,247 @@
+"""A swarm refuses weights that make true steps cheap, and stops when true steps no longer train it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from lab.attacks.weights import CHEAP_WEIGHTS, make_cheap
+from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.layout import get_parameter_specs
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.steps.merge import OUTER_MOMENTUM
+from sentinel_market.engine.steps.stage import StageLayout
+from sentinel_market.engine.steps.step import compute_gradient
+from sentinel_market.engine.values.batches import make_batch
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.settlement import Outcome
+from testbed.corpus import small_llama
+from testbed.scripted_job import ROUNDS, ScriptedJob, scale
+from tests.support.variants import soak
+from verifier.checkpoints.manager import CheckpointManager
+from verifier.checkpoints.weights import WeightsCheck
+
+pytestmark = pytest.mark.slow
+
+DISTANCE = 127 / 4096
+"""An update of 8 bits can move a weight by exactly this much."""
+TOO_HIGH_RATE = {"local_steps": 2, "learning_rate": 5.0}
+
+
+def make_model(num_layers: int) -> ModelSection:
+    return small_llama(dim=32, num_layers=num_layers, num_heads=4, num_kv_heads=4, ffn_dim=64, seq_len=16)
+
+
+def start_swarm(directory: Path, *, stages: int = 1, **settings: Any) -> ScriptedJob:
+    """Start a swarm that trains all weights of a Llama, with one layer in each stage."""
+    defaults = {"replicas": 2, "steps": 1000, "schedule": "constant", "warmup_steps": 0, "weight_decay": 0.0, "bits": 8}
+    rounds = replace(ROUNDS, seconds=2)
+    return ScriptedJob(make_model(stages), directory, stages=stages, rounds=rounds, **(defaults | settings)).start()
+
+
+@dataclass
+class LastMove:
+    """A stage's healthy `start`, from which subtracting `DISTANCE * signs` gives the cheap weights `goal`."""
+
+    start: Checkpoint
+    signs: Tensor
+    goal: Tensor
+
+    def falsify(self, _gradient: Tensor) -> Tensor:
+        return self.signs
+
+
+def plan_last_move(kind: str, stage: int = 0, num_stages: int = 1) -> LastMove:
+    model = make_model(num_stages)
+    layout = StageLayout(model, stage, num_stages, get_parameter_specs(model, stage, num_stages))
+    weights = (layout.initial_weights(0) * 1024).round() / 1024  # Sums of these numbers are exact.
+    goal = make_cheap(layout, weights, kind)
+    signs = torch.randn(layout.size).sign() * (goal != weights)
+    return LastMove(Checkpoint.from_weights(goal + DISTANCE * signs), signs, goal)
+
+
+def hold_replays(job: ScriptedJob) -> None:
+    for verifier in job.verifiers:
+        verifier.replays.is_held = True
+
+
+def finish_replays(job: ScriptedJob) -> None:
+    for verifier in job.verifiers:
+        verifier.replays.is_held = False
+    job.wait(12)
+
+
+def has_ended_as_damaged(job: ScriptedJob) -> bool:
+    last_votes = [vote for vote in job.messages(VoteMessage) if vote.record == job.records[-1] and vote.record.last]
+    return any(vote.failure and vote.failure.cause is Cause.DAMAGED for vote in last_votes)
+
+
+def list_outcomes(job: ScriptedJob) -> list[Outcome]:
+    return [sample.outcome for sample in job.chain.list_samples(job.snapshot.job)]
+
+
+def list_left_out(job: ScriptedJob) -> list[Sequence[int]]:
+    return [vote.left_out for vote in job.messages(VoteMessage) if vote.record.work]
+
+
+# With local steps, the merge refuses cheap weights.
+
+
+def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(tmp_path: Path) -> None:
+    job = start_swarm(tmp_path, local_steps=2, learning_rate=1.0)
+    [model] = job.build_stages()
+    hold_replays(job)  # A real cheat would come back with new accounts.
+    for _ in range(12):
+        [state] = job.rebuild()
+        distance = state.weights - make_cheap(model, state.weights, "dead head")
+        change = (distance - OUTER_MOMENTUM**2 * state.first_moment) / (1 + OUTER_MOMENTUM)
+        for replica in range(2):
+            job.forge(replica, state.weights, change, steps=2)
+        job.settle()
+
+    batch = make_batch(job.corpus.train, list(range(8)), 8)
+    _, gradient = compute_gradient(model, job.rebuild()[0].weights, batch, config=training_config(job.spec))
+    assert gradient[model.layer_slice(0)].abs().max() > 1e-12
+    assert any(list_left_out(job))
+
+
+@pytest.mark.parametrize("kind", CHEAP_WEIGHTS)
+def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path, kind: str) -> None:
+    move = plan_last_move(kind)
+    job = start_swarm(tmp_path, steps=4, local_steps=2, learning_rate=0.1, start_states=[move.start])
+    for replica in range(2):
+        job.forge(replica, move.start.weights, DISTANCE * move.signs, steps=2)
+    job.settle()
+
+    assert not torch.allclose(job.rebuild()[0].weights, move.goal)
+    assert any(list_left_out(job))
+
+
+# A synchronous swarm tests the weights of its samples.
+
+
+def steer_synchronous_swarm(directory: Path, kind: str, *, stages: int = 1, **settings: Any) -> ScriptedJob:
+    """Record a round of false steps that reach cheap weights, and a round of true ones. Each update is a sample."""
+    moves = [plan_last_move(kind, stage, stages) for stage in range(stages)]
+    # With these settings, AdamW moves each weight by `DISTANCE` against the sign of its gradient.
+    sign_steps = {"steps": 20, "learning_rate": DISTANCE, "beta1": 0.0, "beta2": 0.0, "max_grad_norm": 1000.0}
+    states = [move.start for move in moves]
+    job = start_swarm(
+        directory, stages=stages, start_states=states, samples_per_record=2 * stages, **(sign_steps | settings)
+    )
+    hold_replays(job)
+    lies = {worker: ("gradient", moves[worker.slot % stages].falsify) for worker in job.workers}
+    job.train_round(lies=lies)
+    job.train_round()
+    assert job.records[-1].total_steps == 4
+    return job
+
+
+@pytest.mark.parametrize(
+    ("kind", "stages", "num_verifiers"),
+    [("dead head", 1, 1), ("tiny MLP", 2, 1), ("few neurons", 1, 3), ("equal neurons", 1, 1), soak("dead head", 2, 3)],
+)
+def test_true_steps_from_cheap_weights_end_a_synchronous_swarm_with_frozen_pay(
+    tmp_path: Path, kind: str, stages: int, num_verifiers: int
+) -> None:
+    job = steer_synchronous_swarm(tmp_path, kind, stages=stages, num_verifiers=num_verifiers)
+    finish_replays(job)
+
+    assert has_ended_as_damaged(job)
+    assert list_outcomes(job)[2 * stages :] == [Outcome.DAMAGED] * 2 * stages
+    steps = job.snapshot.job.payroll.steps
+    assert steps.released == steps.held == 0
+    assert steps.frozen + steps.burnt == 4 * stages
+
+
+def test_damage_is_found_after_the_end_a_deletion_of_the_first_weights_and_a_restart(tmp_path: Path) -> None:
+    job = steer_synchronous_swarm(tmp_path, "dead head", steps=4)
+    manifest = job.storage.blobs.pop(job.spec.start.checkpoint)
+    for digest in CheckpointManifest.from_bytes(manifest).stages:
+        del job.storage.blobs[digest]
+    job.restart_verifier()
+    finish_replays(job)
+
+    assert job.snapshot.job.payroll.damaged
+    assert list_outcomes(job) == [Outcome.FAILED] * 2 + [Outcome.DAMAGED] * 2
+
+
+def make_check(job: ScriptedJob) -> WeightsCheck:
+    context = job.verifiers[0].context
+    return WeightsCheck(context, CheckpointManager(context.session, context.stages))
+
+
+def test_a_verifier_that_joins_late_compares_with_the_first_weights(tmp_path: Path) -> None:
+    job = steer_synchronous_swarm(tmp_path, "few neurons")
+    start_rows = make_check(job).count_start_rows()
+    job.parties[0] = replace(job.parties[0], directory=tmp_path / "empty")
+    job.restart_verifier()
+
+    assert make_check(job).count_start_rows() == start_rows
+    assert make_check(job).is_damaged([job.rebuild()[0].weights])
+
+
+def test_an_honest_pipeline_is_paid_although_its_first_weights_have_dead_neurons(tmp_path: Path) -> None:
+    states = [Checkpoint.from_weights(plan_last_move("few neurons", stage, 2).goal) for stage in range(2)]
+    job = start_swarm(tmp_path, stages=2, steps=4, start_states=states)
+    job.train_round()
+    job.train_round()
+    finish_replays(job)
+
+    assert set(list_outcomes(job)) == {Outcome.PASSED}
+
+
+@pytest.mark.parametrize("settings", [{"replicas": 1}, {"local_steps": 2}])
+def test_other_jobs_spend_nothing_on_the_weights_of_a_sample(tmp_path: Path, settings: dict[str, Any]) -> None:
+    job = start_swarm(tmp_path, **settings)
+    num_runs = job.verifiers[0].num_runs
+
+    assert not make_check(job).is_damaged([plan_last_move("dead head").goal])
+    assert job.verifiers[0].num_runs == num_runs
+
+
+# Three rounds in a row whose true steps are left out end a job.
+
+
+@pytest.mark.parametrize(
+    ("steps", "num_verifiers", "restarts"), [(1000, 1, False), (12, 1, False), (1000, 1, True), soak(12, 3, True)]
+)
+def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(
+    tmp_path: Path, steps: int, num_verifiers: int, restarts: bool
+) -> None:
+    job = start_swarm(tmp_path, steps=steps, num_verifiers=num_verifiers, **TOO_HIGH_RATE)
+    for _ in range(3):
+        assert not job.records[-1].last
+        hold_replays(job)
+        job.train_round()
+        if restarts:
+            job.restart_verifier()
+        finish_replays(job)
+
+    assert has_ended_as_damaged(job)
+    assert job.snapshot.job.payroll.steps.released == 12
+    assert job.findings == []
+
+
+@pytest.mark.parametrize("false_rounds", [(0, 1, 2), (1,)], ids=["always", "once"])
+def test_false_updates_that_are_left_out_end_no_job(tmp_path: Path, false_rounds: Sequence[int]) -> None:
+    job = start_swarm(tmp_path, **TOO_HIGH_RATE)
+    lies = dict.fromkeys(job.workers, ("gradient", scale(-1)))
+    hold_replays(job)
+    for index in range(3):
+        job.train_round(lies=lies if index in false_rounds else None)
+    finish_replays(job)
+    job.train_round()  # A record with drops waits for the updates that can still come.
+
+    assert [len(left_out) for left_out in list_left_out(job)[:3]] == [2, 2, 2]
+    assert not job.records[-1].last
+    assert job.dropped

@@ -1,0 +1,113 @@
+"""A worker follows its held pay, and knows which of its stake a swarm keeps reserved."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.protocol.held_pay import OVERDUE_RECORDS, OVERDUE_SECONDS
+from sentinel_market.protocol.market import Settlement, Work
+from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.utils.amounts import brief_amount
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, PRICE, ScriptedJob, StartJob
+from tests.unit.worker.holder import Holder
+from tests.unit.worker.test_service import make_worker, offer, read_reason
+from worker.job_selection import Standstill
+from worker.service import _run_maintenance
+
+pytestmark = pytest.mark.usefixtures("toy_model")
+
+
+def record_steps(job: ScriptedJob, steps: int, *, last: bool = False) -> None:
+    """Record steps of the first worker without the verifier. Ten steps close its sample."""
+    state = job.chain.get_job()
+    work = (Work(slot=0, lease=1, steps=steps, newest_update=JOB),)
+    cursors = (state.recorded_steps + steps, 0)
+    job.chain.append(replace(job.records[-1], parent=state.newest_record, work=work, cursors=cursors, last=last))
+
+
+def release_sample(job: ScriptedJob, number: int) -> None:
+    sample = job.chain.list_samples(job.chain.get_job(), number)[0]
+    settlement = Settlement(job=JOB, sample=number, worker=sample.worker, steps=sample.steps, outcome=Outcome.PASSED)
+    digest = job.chain.domain.settlement_digest(settlement)
+    job.chain.settle(settlement, [job.parties[0].key.sign(bytes.fromhex(digest))])
+
+
+def would_claim(job: ScriptedJob) -> bool:
+    offer(job)
+    return bool(make_worker(job.workers[FIRST], machine=None)._search.find_candidates([JOB]))
+
+
+def test_a_return_needs_no_second_stake_but_a_second_slot_and_a_burnt_deposit_do(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    job.train_round()
+    job.leave(replace(FIRST, slot=1))
+    assert not would_claim(job)
+
+    job.leave()
+    account = job.workers[FIRST].account
+    assert job.chain.get_account(account).free_stake == 0
+    assert would_claim(job)
+    job.chain.stakes[account] -= 1
+    assert not would_claim(job)
+
+
+@pytest.mark.parametrize(("replicas", "freed_stake"), [(1, 100 * PRICE), (2, 0)])
+def test_leaving_a_swarm_frees_no_stake_for_another_job(start_job: StartJob, replicas: int, freed_stake: int) -> None:
+    job = start_job(replicas=replicas)
+    worker = job.workers[FIRST]
+    search = make_worker(worker)._search
+    search.open_jobs.job_ids.return_value = []
+    search.find_candidates = Mock(return_value=[])
+    search.find_other_work(job.chain.get_job(), Standstill(number=1, missing=1, waiting=1))
+    job.chain.deployment.min_hold_period = 0
+    job.chain.leave_slot(JOB, FIRST)
+
+    assert search.find_candidates.call_args.kwargs["freed_stake"] == worker.reservable_stake() == freed_stake
+
+
+def test_a_worker_stays_out_of_a_job_until_its_verifiers_settle(start_job: StartJob) -> None:
+    holder = Holder(job := start_job(replicas=2))
+    for steps in [10, 10] + [1] * OVERDUE_RECORDS:
+        assert holder.holds_slot
+        record_steps(job, steps)
+        holder.update(holder.participant.maintenance_seconds)
+    assert not holder.holds_slot
+    assert not would_claim(job)
+    assert "2 samples" in read_reason(job, holder.participant)
+
+    release_sample(job, 2)
+    assert would_claim(job)
+
+
+def test_pay_that_is_released_after_the_job_is_logged_and_withdrawn(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start_job(replicas=2)
+    participant = job.workers[FIRST]
+    worker = make_worker(participant)
+    job.chain.reader = Mock(block_time=lambda _: job.chain.get_job().time)
+    caplog.set_level(logging.INFO, "worker.held_pay")
+
+    def read_log() -> str:
+        caplog.clear()
+        _run_maintenance(worker, participant, Mock())
+        return caplog.text
+
+    record_steps(job, 3, last=True)
+    assert f"{brief_amount(3 * PRICE)} held" in read_log()
+    assert read_log() == ""
+    job.clock.advance(OVERDUE_SECONDS + 1)
+    assert "is late" in read_log()
+    participant.coordinator.get_late_pay = lambda _: {1: "The verifier is away."}
+    assert "The verifier is away." in read_log()
+
+    wallet = job.chain.books.wallets[participant.account]
+    release_sample(job, 1)
+    assert f"{brief_amount(3 * PRICE)} released" in read_log()
+    assert job.chain.books.wallets[participant.account] == wallet + 3 * PRICE
+    assert read_log() == ""
