@@ -145,7 +145,7 @@ class LeaseManager:
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if spec.training.sampling is not None:  # The verifiers do not count the time in which a question is open.
             drop_seconds += spec.rounds.reply_seconds + MAX_OVERDUE_SECONDS
-        if job.is_closed:  # A swarm's last record pays the round that has begun.
+        if job.is_closed:  # A swarm's last record includes the round that has begun.
             is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended
             return is_round_open and self._finishes_round(replica, pay, drop_seconds)
 

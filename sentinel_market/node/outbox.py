@@ -77,7 +77,7 @@ class _Upload:
     is_active: bool = False
     refusal: str | None = None
     refusal_number: int = 0
-    """The place of its newest lasting refusal among all of the outbox, or 0. The lowest is tried first."""
+    """The sequence number of its newest lasting refusal, or 0. The upload with the lowest number is tried first."""
     sent_to: str | None
     """The id of the feed that has received this upload, or None if it has not been sent."""
 

@@ -29,7 +29,7 @@ class JobSnapshot:
 
     Attributes:
         leases: The newest lease of each slot, and any older lease that is still in the plan.
-        paid_steps: The steps that records have paid to each lease since this program began to follow the job.
+        paid_steps: The steps that records have listed for each lease since this program began to follow the job.
         recent_records: The newest few records, oldest first.
         laggards: The workers that these records ask to leave a swarm. See `protocol.laggards`.
         verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.

@@ -63,7 +63,7 @@ def is_overdue(job: Job, sample: Sample) -> bool:
     """Return whether the chain alone shows that a sample should have been settled by now."""
     if sample.outcome is not Outcome.PENDING or not sample.is_closed:
         return False
-    if job.has_ended and job.time - max(job.ends_at, job.payroll.settled_at) > OVERDUE_SECONDS:
+    if job.has_ended and job.seconds_without_settlement > OVERDUE_SECONDS:
         return True
     # A small job can make many records while one transaction waits for its block.
     is_old = job.time - sample.opened_at > STALL_TIMEOUT_SECONDS
@@ -86,6 +86,7 @@ def _find_obstacle(
     for verdict in verdicts:
         if verdict.settlement.sample == sample.number and verdict.settlement.outcome is Outcome.PENDING:
             obstacles.append(f"a verifier cannot replay sample {sample.number} ({shorten_reason(verdict.reason)})")
+    num_unable = len(obstacles)
     if statuses is not None:
         verifiers = verifier_statuses(job, statuses)
         for account in job.terms.verifiers:
@@ -97,7 +98,9 @@ def _find_obstacle(
                 obstacles.append(f"{name} is out of contact")
             elif seen.status.state == "queued" and sample.is_closed:
                 obstacles.append(f"{name} has queued the job ({shorten_reason(seen.status.reason)})")
-    if len(obstacles) <= num_spare and not is_overdue(job, sample):
+    num_absent = len(obstacles) - num_unable
+    # A verdict does not name its sender, who may be among the absent verifiers.
+    if max(num_unable, num_absent) <= num_spare and not is_overdue(job, sample):
         return None
     return ", and ".join(obstacles[:2]) or f"the verifiers have not settled sample {sample.number} in time"
 

@@ -47,7 +47,7 @@ GAP: Final = LeaseId(0, 0)
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """The steps that a round record pays to one lease, and the digest of the last step's `UpdateMessage`."""
+    """The steps that a round record lists for one lease, and the digest of the last step's `UpdateMessage`."""
 
     slot: Uint16
     lease: Uint32
@@ -76,7 +76,7 @@ class RoundRecord:
 
     Attributes:
         parent: The digest of the job's previous record, or the job's id at first.
-        work: The paid steps, by replica and then by stage.
+        work: The recorded steps, by replica and then by stage.
         checkpoint: The digest of a `CheckpointManifest`, or `NO_CHECKPOINT`.
         roster: The workers of the next round, by replica and then by stage.
         cursors: How many batches each replica has read. Their sum is the number of recorded steps.
@@ -97,7 +97,7 @@ class RoundRecord:
 
     @property
     def total_steps(self) -> int:
-        """The steps of all replicas that this record and the earlier records have paid."""
+        """The steps of all replicas in this record and the earlier records."""
         return sum(self.cursors)
 
     def to_struct(self) -> dict[str, Any]:
@@ -122,7 +122,7 @@ class Settlement:
 
     Attributes:
         sample: The sample's number.
-        worker, steps: As in the sample. After a reorganization, the settlement must not fit other pay.
+        worker, steps: As in the sample. They keep the settlement from applying to another sample after a reorg.
     """
 
     job: Digest
@@ -202,7 +202,7 @@ class Lease:
         claimed_at: The start time.
         earned: The price of its recorded steps. In a swarm, that pay is held until it is settled.
         dropped: Whether a round record has dropped it.
-        burnt: Whether the drop has burnt its deposit, because it was faulty or had no pay.
+        burnt: Whether the drop has burnt its deposit, because it was faulty or had no recorded step.
         slashed: Whether a report about this lease has slashed its account.
         slashable_until: A report about it can slash before this time. It is `NEVER` while the account has held pay,
             and 0 once the account is slashed in this job.
@@ -310,6 +310,11 @@ class Job:
     def is_settled(self) -> bool:
         """Whether the job is over, and no pay awaits its settlement. Some pay may still be frozen."""
         return self.is_over and self.payroll.steps.held == 0
+
+    @property
+    def seconds_without_settlement(self) -> int:
+        """The time since the job's end or a later settlement. It is negative before the end."""
+        return self.time - self.retained_from
 
     @property
     def retained_from(self) -> int:

@@ -68,7 +68,9 @@ def count_early_samples(spec: JobSpec, *, num_workers: int, num_rounds: int) -> 
     # From the first ripe sample on, each period of this length closes a worker's sample at most once.
     num_periods, last_rounds = divmod(num_rounds - ripening_rounds, ripening_rounds)
     per_record = spec.verification.samples_per_record
-    return num_periods * min(num_workers, per_record * ripening_rounds) + min(num_workers, per_record * last_rounds)
+    per_period = min(num_workers, per_record * ripening_rounds)
+    in_last_rounds = min(num_workers, per_record * last_rounds)
+    return num_periods * per_period + in_last_rounds
 
 
 def count_samples(spec: JobSpec, num_staffed: int) -> int:
@@ -80,7 +82,7 @@ def count_samples(spec: JobSpec, num_staffed: int) -> int:
 
 
 def count_priced_samples(spec: JobSpec) -> int:
-    """Return the samples for which a verifier is paid. A swarm that is not full has more rounds that close some."""
+    """Return the samples for which a verifier is paid. This is the most for any priced number of replicas."""
     staffings = range(spec.round_kind.priced_replicas(), spec.parallelism.replicas + 1)
     return max(count_samples(spec, num_staffed) for num_staffed in staffings)
 

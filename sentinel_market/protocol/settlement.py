@@ -16,13 +16,13 @@ from typing import Final
 NEVER: Final = 2**40 - 1
 """The contracts' time of an event that is not scheduled."""
 SAMPLES_PER_JOB: Final = 10
-"""A sample is ready to be closed once the job has advanced by its steps divided by this number."""
+"""A sample is *ripe*, or ready to be closed, once the job has advanced by `Terms.steps` divided by this number."""
 MAX_SAMPLE_SECONDS: Final = 3 * 86_400
-"""A sample is also ready to be closed at this age."""
+"""A sample is also ripe at this age."""
 OPEN_SAMPLES_PER_SLOT: Final = 3
 """A record always closes the oldest samples beyond this many for each slot."""
 MAX_RECORDS_BEHIND: Final = 4
-"""A verifier replays the samples that record n has closed before it votes for the record this many later."""
+"""A verifier votes for record `n + MAX_RECORDS_BEHIND` only after replaying the samples that record `n` has closed."""
 AWAITED_REPLAYS: Final = 4
 """After its own sample has passed, a verifier waits for its peers for the time of this many replays."""
 
@@ -35,7 +35,7 @@ class Outcome(IntEnum):
         PASSED: The replay has matched, and the pay is *released* to the worker.
         FAILED: The account's own step is false. The pay is *frozen*.
         SPOILED: The first false stage of the pipeline was another account's. The pay is *burnt*.
-        DAMAGED: The step began from weights that make training cheap. The pay is frozen.
+        DAMAGED: The step began from weights that fail `engine.steps.row_check`. The pay is frozen.
         RETURNED: A slash or the network's owner has *returned* the pay to the submitter.
         GRANTED: The network's owner has released the pay.
     """

@@ -324,7 +324,7 @@ class JobHistory:
         points = self.validation
         best = find_best(points)
         if best and self.job.payroll.damaged:
-            # Cheap weights can have the lowest loss. A sample's first update began from the record before its own.
+            # Damaged weights can have the lowest loss. A sample's first update began from the record before its own.
             # The owner's decision or a slash hides which sample was damaged, so those samples count too.
             suspect = (Outcome.DAMAGED, Outcome.RETURNED, Outcome.GRANTED)
             first = min((sample.first_round for sample in self.samples if sample.outcome in suspect), default=0)
@@ -556,7 +556,7 @@ class JobHistory:
         update = signed.message
         key = (proof.verifier, update.worker, update.run, update.cursor, proof.signature is None)
         is_expected = proof.verifier in self.job.terms.verifiers and self._is_from_member(signed.signer, update)
-        # A swarm's worker can sign several versions of an update. Only one is kept, and the paid one wins.
+        # A swarm's worker can sign several versions of an update. Only one is kept, and the recorded one wins.
         if is_expected and (key not in self._proofs or self.ledger.is_recorded(signed)):
             self._proofs[key] = proof, signed
             self.ledger.add_proof(proof, signed)

@@ -101,7 +101,7 @@ def is_settlement_overdue(job: Job, spec: JobSpec | None) -> bool:
     limit = STALL_TIMEOUT_SECONDS
     if spec is not None:
         limit = max_stall_seconds(spec) + (1 + AWAITED_REPLAYS) * math.ceil(replay_seconds(spec))
-    return _seconds_without_settlement(job) > limit
+    return job.seconds_without_settlement > limit
 
 
 def find_settling_obstacle(history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
@@ -113,14 +113,10 @@ def find_settling_obstacle(history: JobHistory, statuses: Sequence[SeenStatus]) 
         return "too few of its verifiers are still admitted"
     if sum(sample.steps for sample in history.unreplayable) == job.payroll.steps.held:
         return "its verifiers cannot replay the remaining samples"
-    silence = min(verifier_silence(job, statuses), _seconds_without_settlement(job))
+    silence = min(verifier_silence(job, statuses), job.seconds_without_settlement)
     if silence > max(_RESTART_SECONDS, CONTACT_PERIODS_TO_LEAVE * history.chain.network.contact_seconds):
         return "too few of its verifiers are in contact"
     return "its next settlement is overdue" if is_settlement_overdue(job, history.spec) else None
-
-
-def _seconds_without_settlement(job: Job) -> int:
-    return job.time - max(job.ends_at, job.payroll.settled_at)
 
 
 def _describe_settling(job: Job) -> str | None:

@@ -54,7 +54,7 @@ class Receipt(BaseModel):
         allowed_workers: The only accounts that could read the job's data. The list is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
         statement: The job's verdict, books and samples when the result was written. A receipt of 0.28 has none.
-        signers: The workers that those records pay, with their keys.
+        signers: The workers with steps in those records, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
         audits: The owed and the proven audits of each verifier. They follow from the other fields.

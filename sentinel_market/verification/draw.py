@@ -5,7 +5,7 @@ a secret. A worker can tell the past draws from the verifier's timing. So whatev
 audits one more uniformly chosen step before the record. A false step voids the round. So a worker that skips k of a
 round's n steps is caught with a probability of at least k / n, and can expect pay for at most n - k steps.
 
-**A swarm** is drawn after its records, by `draw_ticket`. All pay of a sample waits for the update with the lowest
+**In a swarm,** `draw_ticket` ranks the recorded updates. All pay of a sample waits for the update with the lowest
 ticket. So here too, a worker with k false steps among n can expect pay for at most n - k steps.
 """
 

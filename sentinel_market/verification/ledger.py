@@ -215,7 +215,7 @@ class AuditLedger:
     def _iter_releases(
         self, samples: Sequence[Sample], accounts: Mapping[LeaseId, str]
     ) -> Iterator[tuple[int, list[_RecordedWork]]]:
-        """Yield the record's number and the work of each pay that an audit has released."""
+        """Yield the record's number and the work for each release of pay that needed an audit."""
         if not self._spec.round_kind.holds_pay:
             for work in self._work:
                 yield work.record, [work]

@@ -117,7 +117,7 @@ class MemoryChain:
         return self._block
 
     def confirmed_block(self) -> int:
-        return self._mine().block
+        return int(self._mine().block)
 
     # The registry.
 
@@ -349,8 +349,16 @@ class MemoryChain:
         for signer in signers:
             self.books.credit(signer, share)
         self.books.burn(amount - share * len(signers))
-        parties = {"worker": lease.worker, "countersigners": tuple(countersignatures)}
-        self.slashes.append(Slash(case=case, report=report, amount=amount, transaction="0x", **parties))
+        self.slashes.append(
+            Slash(
+                case=case,
+                report=report,
+                amount=amount,
+                transaction="0x",
+                worker=lease.worker,
+                countersigners=tuple(countersignatures),
+            )
+        )
         return receipt
 
     def list_slashes(self, job: Job) -> list[Slash]:

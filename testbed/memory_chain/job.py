@@ -79,7 +79,7 @@ class PostedJob:
 
     def find_end(self) -> int:
         """Return the time from which the job takes no more records."""
-        removals = sorted(self._chain.removed_at.get(account, NEVER) for account in self.terms.verifiers)
+        removals: list[int] = sorted(self._chain.removed_at.get(account, NEVER) for account in self.terms.verifiers)
         return min(self.ends_at, removals[-self.terms.threshold])
 
     def describe(self) -> Job:

@@ -2,6 +2,7 @@
 
 The verifiers' loops and the judges are real. The chain and the coordinator are those of `testbed.in_memory`, the model
 is a `ToyModel`, and the workers are scripted. Everything runs in one thread, on a clock that moves in ticks.
+The *coalition* is the group of all cheats, whose gains are counted together.
 
 - `scenario` draws the jobs of a seed, and `world` plays them. Start reading at `world.simulate`.
 - `job` runs one job's verifiers and steps, and notes which steps are true and which were replayed.

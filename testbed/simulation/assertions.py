@@ -4,7 +4,7 @@
    true steps.
 2. No honest worker loses stake, or recorded pay outside a spoiled pipeline.
 3. Each slash takes its full amount, and all money can leave in the end.
-4. Three cheats in eight end no job.
+4. A job finishes even if cheats hold three of every eight slots.
 
 No verifier's message is believed here. The workers have noted which steps are true, and the chain shows the money.
 """

@@ -19,7 +19,7 @@ class JobPlan:
 
     Attributes:
         rounds: The rounds that it takes if all replicas deliver all their steps.
-        num_cheats: The coalition claims the first this many slots, and honest workers the others.
+        num_cheats: The number of slots that the coalition claims, from slot 0 on. Honest workers claim the others.
         posted_at: The tick in which it is posted.
         is_decoy: Whether the coalition posts it. No judge can download its model.
     """

@@ -64,8 +64,10 @@ class Crew:
             if not state.vacant or self.job.on_chain.is_closed:  # A false qualifying step lets the verifiers act.
                 continue
             if slot >= self.job.plan.num_cheats:
-                returns = state.newest is not None and world.random.random() < 1 / 2
-                self._claim(slot, state.newest.worker if returns else world.open_account(HONEST))
+                if state.newest is not None and world.random.random() < 1 / 2:
+                    self._claim(slot, state.newest.worker)
+                else:
+                    self._claim(slot, world.open_account(HONEST))
             elif world.makes_move():
                 self._qualify_falsely(slot)
             else:

@@ -51,7 +51,7 @@ from verifier.audits.replays import (
     find_false_claim,
     read_evidence,
     read_stored_step,
-    require_same_pipeline,
+    require_step_of_sample,
 )
 from verifier.audits.reservoir import RecordedUpdate, Reservoir
 from verifier.audits.settlements import Settler
@@ -65,7 +65,7 @@ from verifier.steps.context import JobContext
 log = logging.getLogger(__name__)
 
 _SAMPLES_PER_FLAG: Final = 3
-"""While samples wait, this many are replayed between two flags. So provoked flags get a quarter of the replays."""
+"""While samples wait, this many are replayed between two flags. So flags take at most a quarter of the replays."""
 _MAX_CRASHES: Final = 2
 """An audit is given up when the job's process has failed this often in it."""
 _MACHINE_ERRORS: Final = (DeviceError, DiskError, FatalError, JobUnavailableError, OSError, StoppedError)
@@ -93,7 +93,7 @@ class _FindingAudit:
 
 @dataclass(frozen=True)
 class _WeightsAudit:
-    """A test of the newest weights, after a peer has found the weights of its own update for a sample damaged."""
+    """A row check of the newest weights, which runs when a peer gives a sample the outcome `DAMAGED`."""
 
     sample: int
 
@@ -144,6 +144,7 @@ class Auditor:
         self._caught: defaultdict[LeaseId, set[int]] = defaultdict(set)  # The samples that each worker has failed.
         self._tested: set[int] = set()  # The samples whose `_WeightsAudit` is done.
         self._unproven: set[tuple[str, int]] = set()  # The accuser and sample of each finding without its tensors.
+        self._feed_id = session.feed.id
         self._crashes: Counter[_Audit] = Counter()
         self._retry_at: dict[_Audit, float] = {}
         self._old_leases: dict[LeaseId, Lease] = {}  # A cache of the leases that the snapshot lacks.
@@ -193,8 +194,8 @@ class Auditor:
         """Whether nothing is left to replay or to settle, until a record or the job's end closes more samples."""
         return self._replay is None and not self._flags.candidates and not self._settler.is_busy(self._reservoir.closed)
 
-    def release(self, snapshot: JobSnapshot) -> None:
-        """Let the files of an ended job go, unless some pay is still held."""
+    def delete_if_settled(self, snapshot: JobSnapshot) -> None:
+        """Delete the reservoir's file if the job is over and holds no pay. The job's folder can then be deleted."""
         if snapshot.job.is_settled:
             self._reservoir.delete()
 
@@ -215,14 +216,20 @@ class Auditor:
         self._damage.report_after_end(snapshot)
         self._flags.choose_if_measured(self._caught.keys())
 
+        if self._feed_id != self._session.feed.id:  # The peers upload their verdicts and their evidence again.
+            self._feed_id = self._session.feed.id
+            self._unproven.clear()
+            self._settler.note_outage()
         objections = self._list_objections(snapshot)
-        if self._replay is None and not self._flags.candidates:  # The own-rows cosine comes first.
+        if self._replay is None and not self._flags.candidates:  # The own-rows cosine uses the same thread.
             self._start_next(objections, snapshot)
 
         unchecked = {audit.sample for audit in objections}
         unchecked.update(flag.update.sample for flag in self._flags.waiting)
         if self._replay is not None:
             unchecked.add(self._replay.audit.sample)
+        if self._damage.list_undecided():  # The last settlement must not make a damaged job a success.
+            unchecked.update(self._reservoir.pending)
         self._settler.advance(snapshot, self._reservoir.pending, unchecked=unchecked)
 
     def close(self) -> None:
@@ -236,7 +243,7 @@ class Auditor:
         return [sample for sample in self._reservoir.closed if not self._settler.has_verdict(sample)]
 
     def _list_objections(self, snapshot: JobSnapshot) -> list[_Audit]:
-        """Return the audits that check what the peers have found against pending samples."""
+        """Return an audit for each unchecked *objection*: a peer's finding or `DAMAGED` verdict on a pending sample."""
         audits: list[_Audit] = []
         for account, finding in self._peers.read(FindingMessage, snapshot):
             evidence = finding.recorded
@@ -295,9 +302,8 @@ class Auditor:
         accused = self._get_lease(snapshot, audit.accused)
         claim = read_evidence(self._context, audit.evidence, accused)
         sample = self._reservoir.pending[audit.sample]
+        require_step_of_sample(self._session, snapshot.job, sample, claim=claim, round_number=audit.evidence.round)
         is_own = accused.worker == sample.worker
-        if not is_own:
-            require_same_pipeline(self._session, snapshot.job, sample, claim=claim, round_number=audit.evidence.round)
         return partial(self._replay_evidence, claim, accused.id if is_own else None, cancelled)
 
     def _replay_step(self, step: SignedStep, worker: LeaseId, cancelled: threading.Event) -> _Result:

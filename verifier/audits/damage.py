@@ -32,6 +32,7 @@ HARMFUL_STEPS: Final = Reason(
 CHEAP_WEIGHTS: Final = Reason(
     cause=Cause.DAMAGED, details="the job is damaged: too many of the model's neurons are dead or equal"
 )
+"""The reason for weights that fail the row check. A worker could skip such neurons, which makes its steps cheap."""
 
 
 class _SuspectsFile(JsonModel):
@@ -65,10 +66,10 @@ def list_left_out(session: JobSession, snapshot: JobSnapshot, recorded: Recorded
 
 
 class DamageCheck:
-    """Follows the rounds of one job in which most steps were left out.
+    """Follows the *harmful* rounds of one job, in which the merge has left out most steps.
 
     Attributes:
-        suspects: The most harmful update of each of the newest such rounds in a row. There are at most three.
+        suspects: The most harmful update of each round in the current streak of harmful rounds, up to the last three.
         reason: Why the job is damaged, or None.
     """
 

@@ -56,6 +56,8 @@ class Peers:
         plan = tracker.replica_plan
         findings = []
         for account, finding in self.read(FindingMessage, snapshot):
+            if finding.recorded is not None:  # Its evidence decides, since a worker can sign two versions of a step.
+                continue
             if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor:
                 findings.append((account, (finding.accused, finding.cursor)))
         for account, (worker, cursor) in findings:

@@ -47,7 +47,7 @@ class MissingEvidenceError(MalformedError):
 
 
 def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager) -> None:
-    """Make the inputs of the update with this digest outlast its round and a power cut, if they are on the disk."""
+    """Keep the weights of the update with this digest, and flush its files to the disk. Skip a missing update."""
     step = find_stored_step(session, update)
     if step is not None:
         keep_weights(session, step, checkpoints)
@@ -55,7 +55,7 @@ def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager
 
 
 def keep_weights(session: JobSession, step: StoredStep, checkpoints: CheckpointManager) -> None:
-    """Copy a step's weights into the spool, so that its checkpoint can go. That also holds the optimizer's state."""
+    """Copy a step's weights into the spool, so that its checkpoint with the optimizer's state can be deleted."""
     path = find_spool(session) / step.weights_file
     if not path.exists():
         with suppress(MalformedError):  # The checkpoint is lost, which `read_kept_weights` reports.
@@ -70,6 +70,8 @@ def read_kept_weights(context: JobContext, step: StoredStep) -> list[Tensor]:
     except FileNotFoundError:
         raise MalformedError("its weights are gone") from None
     tensors = load_tensors(blob, max_tensors=len(context.stages), max_payload_bytes=len(blob))
+    if tensors.keys() != {str(model.stage) for model in context.stages}:
+        raise MalformedError("the file with its weights is damaged")
     return [tensors[str(model.stage)] for model in context.stages]
 
 
@@ -127,15 +129,15 @@ def read_evidence(context: JobContext, evidence: StepEvidence, accused: Lease) -
     return SignedStepClaim(model.stage, claim, cast("SignedPart", signed))
 
 
-def require_same_pipeline(
+def require_step_of_sample(
     session: JobSession, job: Job, sample: Sample, *, claim: SignedStepClaim, round_number: int
 ) -> None:
-    """Check that another account's claim is part of a step that a sample stands for.
+    """Check that a claim is part of a step that a sample stands for.
 
-    Otherwise one verifier and one worker could burn anybody's pay.
+    Otherwise one verifier and one worker could burn anybody's pay, and one false step could fail all later samples.
 
     Raises:
-        MalformedError: The sample's account did not share a pipeline with the claim's worker in that record.
+        MalformedError: The claim is not from that record, or not from a replica of the sample's account.
         RecoverableError: The chain does not answer.
     """
     market = session.participant.chain.market
@@ -191,7 +193,7 @@ def find_false_claim(
         failed = replay(claim)
         if failed is None:
             continue
-        if failed.result is not None:
+        if failed.result is not None:  # Without a result, only the audit key is wrong.
             false_tensors = filter(None, map(replay, tensors))
             return next(false_tensors, failed)
         if claim.signed.message.worker == worker:

@@ -53,7 +53,7 @@ class _SamplesFile(JsonModel):
     """The kept updates by sample, after all records up to the one with the digest `record`.
 
     Attributes:
-        first_round: The first record that this disk has followed.
+        first_round: The number of the first record after this file was created.
     """
 
     secret: str
@@ -147,7 +147,7 @@ class Reservoir:
         self._saved = saved
 
     def delete(self) -> None:
-        """Delete the file of a settled job, so that the job's folder can go."""
+        """Delete the file of a settled job, which otherwise keeps the job's folder from being deleted."""
         self._file.unlink(missing_ok=True)
 
     def _replaces(self, update: RecordedUpdate, kept: RecordedUpdate) -> bool:

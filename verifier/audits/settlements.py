@@ -38,6 +38,7 @@ _Messages = Sequence[Signed[SettlementMessage]]
 
 @dataclass(kw_only=True)
 class _Verdict:
+    sample: Sample
     outcome: Outcome
     reason: str
     reached_at: float
@@ -71,10 +72,14 @@ class Settler:
         earlier = self._verdicts.get(sample.number)
         if earlier and _BY_SEVERITY.index(earlier.outcome) >= _BY_SEVERITY.index(outcome):
             return
-        verdict = _Verdict(outcome=outcome, reason=to_printable(reason), reached_at=self._clock.now())
+        verdict = _Verdict(sample=sample, outcome=outcome, reason=to_printable(reason), reached_at=self._clock.now())
         self._verdicts[sample.number] = verdict
         if self._can_be_outvoted or outcome is Outcome.PENDING:
             self._publish(self._build(sample, outcome), verdict, signature=None)
+
+    def note_outage(self) -> None:
+        """Give the peers their time for all samples anew."""
+        self._outage_at = self._clock.now()
 
     def is_busy(self, closed: Sequence[Sample]) -> bool:
         """Return whether a settlement is still to be signed or sent, or the peers may soon need this verifier."""
@@ -84,7 +89,7 @@ class Settler:
                 return True
             if verdict.outcome is Outcome.PENDING:
                 continue
-            if verdict.signed is None or self._count_wait(verdict) < self._max_finding_wait:
+            if verdict.signed is None or self._seconds_waited(verdict) < self._max_finding_wait:
                 return True
         return False
 
@@ -99,7 +104,7 @@ class Settler:
         """
         self._forget_settled(pending)
         if not (self._session.is_connected and self._presence.is_current):
-            self._outage_at = self._clock.now()
+            self.note_outage()
             return
         messages = defaultdict(list)
         for signed in self._session.feed.messages(SettlementMessage):
@@ -128,10 +133,10 @@ class Settler:
         verdict.signed = settlement
 
     def _awaits_peer(self, snapshot: JobSnapshot, verdict: _Verdict, messages: _Messages) -> bool:
-        """Return whether a peer may still show that a sample is false. Each sample gives each peer its time anew."""
+        """Return whether a peer may still show that a sample is false. The time limits apply to each sample."""
         if not self._can_be_outvoted:
             return False
-        waited = self._count_wait(verdict)
+        waited = self._seconds_waited(verdict)
         for account, keys in zip(snapshot.job.terms.verifiers, snapshot.verifier_keys, strict=True):
             if account == self._session.participant.account or account in self._peers.refuted or not keys:
                 continue
@@ -149,7 +154,7 @@ class Settler:
         watched_seconds = self._clock.now() - self._outage_at
         return min(silent_seconds, watched_seconds) <= self._chain.network.contact_seconds
 
-    def _count_wait(self, verdict: _Verdict) -> float:
+    def _seconds_waited(self, verdict: _Verdict) -> float:
         """Return the seconds since a verdict. An outage restarts the count, as it may have delayed the peers too."""
         return self._clock.now() - max(verdict.reached_at, self._outage_at)
 
@@ -229,6 +234,10 @@ class Settler:
     def _forget_settled(self, pending: Mapping[int, Sample]) -> None:
         """Forget the verdicts on settled samples, and free the evidence that the outbox has kept for them."""
         outbox = self._session.outbox
+        for number in self._verdicts.keys() & pending.keys():
+            judged = self._verdicts[number].sample
+            if judged.is_closed and judged != pending[number]:  # A reorganization has changed the sample.
+                del self._verdicts[number]
         for number in self._send_at.keys() - pending.keys():
             del self._send_at[number]
         for number in self._verdicts.keys() - pending.keys():

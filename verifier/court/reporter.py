@@ -56,7 +56,10 @@ class Reporter:
     @property
     def is_uploading(self) -> bool:
         """Whether a report may still be on its way to the coordinator."""
-        return bool(self.reported) and not self._session.outbox.is_empty(self._session.feed.id)
+        outbox = self._session.outbox
+        if outbox.refusal:  # A report overtakes an upload that the coordinator may refuse for ever.
+            return not outbox.is_sent(FINDINGS_LABEL)
+        return bool(self.reported) and not outbox.is_empty(self._session.feed.id)
 
     def publish(
         self,

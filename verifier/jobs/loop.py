@@ -91,7 +91,7 @@ class JobVerifier:
         """Verify until the job has ended or is idle, or `stopping` is set.
 
         Returns:
-            For an idle job, the digest of its newest record. An idle job cannot train, and has no unpaid step.
+            For an idle job, the digest of its newest record. An idle job cannot train, and has no unrecorded step.
 
         Raises:
             MalformedError: A recorded checkpoint or roster does not fit the job.
@@ -135,7 +135,7 @@ class JobVerifier:
 
     def _advance(self, snapshot: JobSnapshot) -> bool:
         evaluator = self._state.evaluator
-        # The samples come first, because they need nothing that a submitter can delete.
+        # The audits come first, so that they still run if the round fails on a file that the submitter has deleted.
         self._state.auditor.follow(snapshot)
         if self._can_compute:
             self._state.auditor.advance(snapshot)
@@ -163,7 +163,7 @@ class JobVerifier:
 
         evaluator.evaluate_part(snapshot)
         if snapshot.job.has_ended and evaluator.is_idle and not self._owes_audits and not self._has_last_uploads():
-            self._state.auditor.release(snapshot)
+            self._state.auditor.delete_if_settled(snapshot)
             return False
         self._wait_for_change(current, snapshot)
         is_idle = not current.due and self._is_idle(current, snapshot)
@@ -242,7 +242,8 @@ class JobVerifier:
 
     @property
     def _can_compute(self) -> bool:
-        return self._round is None or self._round.can_compute
+        # No new round resets the failures of an ended job. The auditor limits the crashes of each sample by itself.
+        return self._round is None or self._round.can_compute or self._state.snapshot.job.has_ended
 
     def _has_last_uploads(self) -> bool:
         """Return whether evidence, or the best checkpoint with the last loss, is still on its way."""

@@ -110,7 +110,7 @@ class _Entry:
         return self.task is None and self.status[0] != "refused" and now >= self.retry_at
 
     def postpone_samples(self) -> None:
-        """Pause after an attempt to settle. The pause doubles after the job's end, as some pay may stay held."""
+        """Delay the next attempt to settle. After the job's end, the delay doubles with each attempt."""
         self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
 
     @property
@@ -281,9 +281,9 @@ class JobTable:
         now = self._clock.now()
         room = _MAX_VOTES - sum(entry.task == "vote" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
-            is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
             if entry.job.has_ended:
                 continue
+            is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
             if room > 0 and is_due and entry.is_ready(now) and entry.voter is not None:
                 room -= 1
                 self._start_task(entry, "vote", partial(_vote, entry.voter))

@@ -26,7 +26,7 @@ from sentinel_market.protocol.rounds import (
 _FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.FALSE_QUESTION)
 _REFUSALS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.LAGGARD)
 """The causes on which all honest verifiers agree. The others count as timeouts, as they depend on a clock."""
-# The gas of a transaction, and of a drop with a margin, in units of the gas for one slot's work.
+# A transaction has the gas to record the work of this many slots. A drop costs less than the work of two slots.
 _SLOTS_PER_TRANSACTION: Final = 280
 _SLOTS_PER_DROP: Final = 2
 

@@ -72,7 +72,7 @@ class SwarmRound(Round["SwarmTracker"]):
             if self._check_steps():
                 return True
 
-        # 4. Wait for the other verifiers' audits of this round, if any, and for the samples that are overdue.
+        # 4. Wait for the other verifiers' audits of this round, if any, and for the replays that have fallen behind.
         if not self._session.spec.audits_only_after_records and not self._exchange_all_clears(ends):
             return False
         if self._waits_for_samples():

@@ -142,7 +142,7 @@ async def get_blob(
     digest: _BlobDigest,
     redirect: Annotated[bool, Query(description="Allow a redirect to the manifest's `store_url`.")] = False,
 ) -> Response:
-    """Download a blob. Until a record has paid for it, only its author and the job's verifiers may read it."""
+    """Download a blob. Until it is in a record, only its author and the job's verifiers may read it."""
     size = await _require_blob_size(coordinator, access, digest)
     await require_readable(coordinator, access, digest)
     if redirect:

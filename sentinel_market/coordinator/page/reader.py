@@ -108,7 +108,7 @@ class ViewReader:
         record = None if indexed else self._chain.market.newest_record(job)
         pool = None if indexed else self._chain.pools.find_pool(job)
         validation = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
-        best = None if job.payroll.damaged else find_best(validation)  # Cheap weights can have the lowest loss.
+        best = None if job.payroll.damaged else find_best(validation)  # Damaged weights can have the lowest loss.
         stride = len(validation) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
         thinned = validation[:-1][::stride] + validation[-1:]

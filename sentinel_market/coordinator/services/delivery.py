@@ -169,7 +169,7 @@ def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkp
 def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) -> list[str]:
     """Return the blobs of the updates that a record pays. Updates that are not stored are skipped.
 
-    A single replica has one update per step, and `previous` links them. A swarm's record pays only one update of
+    A single replica has one update per step, and `previous` links them. A swarm's record lists only one update of
     each worker, so `previous` is not followed there.
     """
     blobs = []

@@ -110,7 +110,7 @@ class FeedService:
             if not await asyncio.to_thread(self._database.messages.exists, signed):
                 raise HTTPException(409, f"the message names the blob {digest}; its author must upload that first")
         if _is_needed_for_settlement(message):
-            author = Party(Role.JUDGE, author.address)  # A job can use up its verifier's other quota.
+            author = Party(Role.JUDGE, author.address)  # Use the separate quota, since the usual one may be full.
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
         keeps_updates = not job.terms.round_kind.merges_updates or (spec is not None and spec.rounds.keep_history)

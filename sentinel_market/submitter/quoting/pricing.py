@@ -185,7 +185,7 @@ def _max_stake(terms: Terms, market: MarketState) -> int:
 def choose_stake(plan: JobPlan, options: Options, market: MarketState) -> int:
     """Return the stake of a slot. By default it is the slot's pay, within the network's bounds.
 
-    A swarm's held pay already makes false steps worthless. Its stake only prices sabotage, at a day's pay at most.
+    In a swarm, the default is at most a day's pay. Held pay deters false steps there, so stake only deters sabotage.
     """
     spec = plan.spec
     steps = math.ceil(spec.training.steps / spec.parallelism.replicas)

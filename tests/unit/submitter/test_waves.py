@@ -103,8 +103,9 @@ def test_waits_for_answers_are_paid_but_are_no_part_of_a_time_limit(replicas: in
     # The timer of a swarm's round stops while a question is open.
     assert rounds.seconds - quick.spec.rounds.seconds == (60 * rounds.steps if replicas == 1 else 0)
     assert slow.seconds - quick.seconds == pytest.approx(1200 / replicas, rel=0.1)
+    waiting = replace(slow.spec, verification=quick.spec.verification)  # Longer rounds also fit more samples.
     for paid, extra in ((machines.worker_seconds, 60), (machines.verifier_seconds, 15)):
-        assert paid(slow.spec, CARD) - paid(quick.spec, CARD) == pytest.approx(extra, rel=0.1)
+        assert paid(waiting, CARD) - paid(quick.spec, CARD) == pytest.approx(extra, rel=0.1)
 
 
 @pytest.mark.slow

@@ -21,16 +21,16 @@ from sentinel_market.engine.steps.merge import OUTER_MOMENTUM
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.engine.values.batches import make_batch
-from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.utils.errors import ChainUnavailableError
 from testbed.corpus import small_llama
 from testbed.scripted_job import ROUNDS, ScriptedJob, scale
 from tests.support.variants import soak
+from verifier.audits.auditor import Auditor
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.weights import WeightsCheck
-
-pytestmark = pytest.mark.slow
 
 DISTANCE = 127 / 4096
 """An update of 8 bits can move a weight by exactly this much."""
@@ -96,6 +96,7 @@ def list_left_out(job: ScriptedJob) -> list[Sequence[int]]:
 # With local steps, the merge refuses cheap weights.
 
 
+@pytest.mark.slow
 def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(tmp_path: Path) -> None:
     job = start_swarm(tmp_path, local_steps=2, learning_rate=1.0)
     [model] = job.build_stages()
@@ -115,6 +116,7 @@ def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(
 
 
 @pytest.mark.parametrize("kind", CHEAP_WEIGHTS)
+@pytest.mark.slow
 def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path, kind: str) -> None:
     move = plan_last_move(kind)
     job = start_swarm(tmp_path, steps=4, local_steps=2, learning_rate=0.1, start_states=[move.start])
@@ -150,6 +152,7 @@ def steer_synchronous_swarm(directory: Path, kind: str, *, stages: int = 1, **se
     ("kind", "stages", "num_verifiers"),
     [("dead head", 1, 1), ("tiny MLP", 2, 1), ("few neurons", 1, 3), ("equal neurons", 1, 1), soak("dead head", 2, 3)],
 )
+@pytest.mark.slow
 def test_true_steps_from_cheap_weights_end_a_synchronous_swarm_with_frozen_pay(
     tmp_path: Path, kind: str, stages: int, num_verifiers: int
 ) -> None:
@@ -180,6 +183,7 @@ def make_check(job: ScriptedJob) -> WeightsCheck:
     return WeightsCheck(context, CheckpointManager(context.session, context.stages))
 
 
+@pytest.mark.slow
 def test_a_verifier_that_joins_late_compares_with_the_first_weights(tmp_path: Path) -> None:
     job = steer_synchronous_swarm(tmp_path, "few neurons")
     start_rows = make_check(job).count_start_rows()
@@ -201,6 +205,7 @@ def test_an_honest_pipeline_is_paid_although_its_first_weights_have_dead_neurons
 
 
 @pytest.mark.parametrize("settings", [{"replicas": 1}, {"local_steps": 2}])
+@pytest.mark.slow
 def test_other_jobs_spend_nothing_on_the_weights_of_a_sample(tmp_path: Path, settings: dict[str, Any]) -> None:
     job = start_swarm(tmp_path, **settings)
     num_runs = job.verifiers[0].num_runs
@@ -215,6 +220,7 @@ def test_other_jobs_spend_nothing_on_the_weights_of_a_sample(tmp_path: Path, set
 @pytest.mark.parametrize(
     ("steps", "num_verifiers", "restarts"), [(1000, 1, False), (12, 1, False), (1000, 1, True), soak(12, 3, True)]
 )
+@pytest.mark.slow
 def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(
     tmp_path: Path, steps: int, num_verifiers: int, restarts: bool
 ) -> None:
@@ -230,6 +236,28 @@ def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(
     assert has_ended_as_damaged(job)
     assert job.snapshot.job.payroll.steps.released == 12
     assert job.findings == []
+
+
+def test_the_last_settlement_waits_until_the_damage_is_decided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_swarm(tmp_path, steps=12, **TOO_HIGH_RATE)
+    job.train_round()
+    job.train_round()
+    prepare = Auditor._prepare
+
+    def postpone_suspects(auditor: Auditor, audit: Any, *args: Any) -> Any:
+        if audit.trigger is Trigger.LEFT_OUT:
+            raise ChainUnavailableError("the chain does not answer")
+        return prepare(auditor, audit, *args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Auditor, "_prepare", postpone_suspects)
+        job.restart_verifier()
+        job.train_round()
+    assert not job.snapshot.job.is_settled
+
+    job.wait(70)
+    assert has_ended_as_damaged(job)
+    assert job.snapshot.job.is_settled
 
 
 @pytest.mark.parametrize("false_rounds", [(0, 1, 2), (1,)], ids=["always", "once"])

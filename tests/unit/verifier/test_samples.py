@@ -218,6 +218,16 @@ def test_a_sample_whose_inputs_are_gone_holds_up_nothing_and_releases_nothing(st
     assert job.messages(SettlementMessage)[0].settlement.outcome is Outcome.PENDING
 
 
+def test_weights_with_a_damaged_header_are_reported_in_a_sentence(start_job: StartJob) -> None:
+    job = start_job(**TWO_ROUNDS)
+    job.train_round()
+    [path] = find_spool(job.verifiers[0].session).glob("*.weights")
+    path.write_bytes(path.read_bytes().replace(b'"0"', b'"1"', 1))
+    job.train_round()
+
+    assert job.messages(SettlementMessage)[0].reason == "the file with its weights is damaged"
+
+
 def test_a_later_update_does_not_vouch_for_the_updates_of_a_lost_disk(start_job: StartJob) -> None:
     job = start_job(**TWO_ROUNDS)
     job.train_round(lies={FIRST: NUDGE})
@@ -266,6 +276,23 @@ def test_a_sample_that_keeps_crashing_the_process_ends_no_job(
 
     assert job.snapshot.job.payroll.steps == StepTotals(held=2, released=2)
     assert not job.records[-1].last
+
+
+def test_samples_that_keep_crashing_the_process_do_not_cost_the_later_ones_their_pay(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(replicas=3, steps=3)
+    replay = auditor.find_false_claim
+    crash = Mock(side_effect=ProcessFailedError("it has crashed"))
+    monkeypatch.setattr(
+        auditor, "find_false_claim", lambda *a, **k: (replay if k["worker"] == THIRD else crash)(*a, **k)
+    )
+    monkeypatch.setattr("verifier.jobs.loop.require_working_devices", Mock())
+    job.train_round()
+    job.wait(6)
+
+    assert job.snapshot.job.payroll.steps == StepTotals(held=2, released=1)
+    assert not job.verifiers[0].is_active
 
 
 def test_a_swarm_that_is_refused_after_an_error_is_loaded_again_to_settle(start_job: StartJob) -> None:

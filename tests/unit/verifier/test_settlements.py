@@ -169,7 +169,7 @@ def test_a_hostile_verifiers_findings_cost_one_replay_at_most(start_job: StartJo
         step = replace(step, signed=sign_message(job.parties[2].key, forged))
     runs_before = job.verifiers[0].num_runs[0]
 
-    for number in range(1, 4):
+    for number in (3, 2, 1):
         post_finding(job, step, sample=1, round_number=number)
     job.wait(6)
     assert job.verifiers[0].num_runs[0] - runs_before == (1 if forgery == "none" else 0)
@@ -195,3 +195,88 @@ def test_a_peer_whose_evidence_was_lost_is_still_believed_later(start_job: Start
     finish_replays(job)
 
     assert read_pay(job) == StepTotals(frozen=4)
+
+
+def sign_second_version(job: ScriptedJob, step: SignedStepClaim, **fields: str | int) -> SignedStepClaim:
+    """Let a worker sign a false version of its step, which only a hostile verifier gets."""
+    message = step.signed.message
+    weights = 2 * step.claim.weights
+    digests = replace(message.claim, weights=digest_weights(weights))
+    signed = sign_message(job.workers[message.worker].key, message.model_copy(update={"claim": digests, **fields}))
+    return replace(step, claim=replace(step.claim, weights=weights), signed=signed)
+
+
+@pytest.mark.parametrize("round_number", [0, 3])
+def test_a_hostile_verifier_and_its_worker_cannot_set_the_honest_verifiers_against_each_other(
+    start_job: StartJob, keeps_newest: set[str], round_number: int
+) -> None:
+    job = start_job(replicas=2, steps=30, samples_per_record=2, **THREE)
+    keeps_newest.add(job.parties[1].account)
+    job.train_round()
+    plan = job.snapshot.plan.find_replica(FIRST)
+    decoy = sign_second_version(job, read_first_claim(job), run=plan.run, cursor=plan.cursor)
+    post_finding(job, decoy, sample=1, round_number=round_number)
+    job.settle()
+    hold_replays(job, 1)
+    job.train_round(lies={SECOND: NUDGE})
+    skip_time(job, 1)
+    finish_replays(job)
+    skip_time(job, 1)
+
+    assert read_pay(job, SECOND) == StepTotals(frozen=2)
+
+
+def test_a_finding_about_a_record_that_has_not_arrived_refutes_nobody(start_job: StartJob) -> None:
+    job = start_job(**PIPELINES, **THREE)
+    job.train_round()
+    plan = job.snapshot.plan.find_replica(FIRST)
+    second_version = sign_second_version(job, read_first_claim(job), run=plan.run, cursor=plan.cursor)
+    post_finding(job, second_version, sample=1, round_number=4)
+    job.post(job.parties[2], job.findings[0].model_copy(update={"run": plan.run, "cursor": plan.cursor}))
+    job.train(replica=plan.replica)
+
+    assert job.verifiers[0].loop._state.peers.refuted == set()
+
+
+def test_one_false_step_cannot_be_used_to_freeze_the_later_samples_of_its_account(start_job: StartJob) -> None:
+    job = start_job(**TWO_ROUNDS, **THREE)
+    job.train_round()
+    old_error = sign_second_version(job, read_first_claim(job))
+    job.train_round()
+    job.train_round()
+    post_finding(job, old_error, sample=3, round_number=5)
+    job.train_round()
+    skip_time(job, 1)
+
+    assert read_pay(job) == StepTotals(released=8)
+
+
+@pytest.mark.parametrize("seconds", [0, 300], ids=["at once", "after the time for replays"])
+def test_a_lost_feed_does_not_release_the_pay_that_a_peer_has_found_false(
+    start_job: StartJob, keeps_newest: set[str], seconds: int
+) -> None:
+    job = start_with_a_lie(start_job, keeps_newest, TWO_ROUNDS)
+    job.verifiers[2].replays.is_held = False
+    for _ in range(5):  # The others do not read its finding yet.
+        job.verifiers[2].poll(0)
+    del job.storage.blobs[job.findings[0].recorded.tensors]
+    skip_time(job, seconds)
+    job.verifiers[2].is_busy = True
+    job.storage.lose()
+    skip_time(job, 1)
+    job.verifiers[2].is_busy = False  # It uploads its finding again.
+    skip_time(job, 1)
+
+    assert read_pay(job) == StepTotals(frozen=4)
+
+
+def test_a_pass_is_forgotten_if_a_reorganization_changes_its_sample(start_job: StartJob) -> None:
+    job = start_job(**EACH_ROUND, **THREE)
+    hold_replays(job, 2)
+    job.train_round()
+    settler = job.verifiers[0].loop._state.auditor._settler
+    sample = job.chain.list_samples(job.snapshot.job)[0]
+    assert settler.has_verdict(sample)
+
+    settler.advance(job.snapshot, {1: replace(sample, steps=9)}, unchecked=())
+    assert not settler.has_verdict(sample)
