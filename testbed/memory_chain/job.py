@@ -79,8 +79,8 @@ class PostedJob:
 
     def find_end(self) -> int:
         """Return the time from which the job takes no more records."""
-        removals: list[int] = sorted(self._chain.removed_at.get(account, NEVER) for account in self.terms.verifiers)
-        return min(self.ends_at, removals[-self.terms.threshold])
+        removals = sorted(self._chain.removed_at.get(account, NEVER) for account in self.terms.verifiers)
+        return int(min(self.ends_at, removals[-self.terms.threshold]))
 
     def describe(self) -> Job:
         now, ends_at = self._chain.head_time(), self.find_end()

@@ -121,6 +121,7 @@ def test_a_job_is_accepted_at_the_threshold_and_an_idle_one_ends_when_it_is_clos
     assert len(job.storage.feed) == 2
     assert [record.last for record in job.records] == [False]
 
+    job.claim()  # Closing a job that nobody has claimed would end it at once.
     job.chain.close_job(JOB)
     for voter in (first, second, first):
         voter.advance()
