@@ -146,8 +146,8 @@ class CheckpointSource:
             cached.state = None
         state = state or self._load_base(model, route.base)
         is_merged = self.spec.round_kind.merges_updates
-        max_bytes = max_update_bytes(model, merged_config(config) if is_merged else config)
         for digest, steps in route.updates:
+            max_bytes = max_update_bytes(model, merged_config(config) if is_merged else config)
             clears_momentum = False
             if is_merged:
                 update, clears_momentum = decode_merged(self._read(digest, max_bytes), model, config)

@@ -120,7 +120,7 @@ def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> N
 
 
 @pytest.mark.slow
-def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_disk(start_job: StartJob) -> None:
+def test_a_verifier_keeps_no_update_in_memory_and_one_of_each_sample_on_disk(start_job: StartJob) -> None:
     job = start_job(replicas=3, stages=2)
     spool = job.parties[0].directory / JOB / "updates"
     gc.collect()
@@ -132,8 +132,10 @@ def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_di
     job.wait(60)
     job.worker_states.pop(LeaseId(4, 1))
     job.wait_for_record()
+    job.train_round()
 
-    assert not any(spool.glob("*"))
+    payroll = job.snapshot.job.payroll
+    assert len(list(spool.glob("*.json"))) == payroll.num_samples < payroll.steps.held
 
 
 @pytest.mark.slow
