@@ -175,12 +175,13 @@ COMMANDS = (admit, remove, reports, resolve, transfer_ownership, accept_ownershi
 
 
 def _format_samples(job: Job, samples: Sequence[Sample]) -> str:
-    from sentinel_market.network.chain.leftovers import STATES
+    from sentinel_market.protocol.settlement import Outcome
 
+    states = {Outcome.PENDING: "held", Outcome.FAILED: "frozen: failed audit", Outcome.DAMAGED: "frozen: damaged job"}
     rows = []
     for sample in samples:
         pay = exact_amount(sample.steps * job.terms.price)
-        rows.append((sample.number, sample.worker, sample.steps, pay, STATES[sample.outcome]))
+        rows.append((sample.number, sample.worker, sample.steps, pay, states[sample.outcome]))
     return format_table(("Sample", "Worker", "Steps", "Pay", "State"), rows)
 
 

@@ -13,7 +13,7 @@ from sentinel_market.network.funds import require_funds
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.submitter.backing import review_pool
-from sentinel_market.submitter.books import describe_pool, undecided_pay
+from sentinel_market.submitter.books import describe_pool
 from sentinel_market.utils.amounts import brief_amount, show_amount
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
@@ -78,7 +78,7 @@ def refund(context: CommandContext, number: int, key: str) -> None:
     amount = sender.pools.refund(number)
     text = f"{brief_amount(amount)} has returned to your wallet."
     pool = sender.pools.get_pool(number)
-    if pool.job and undecided_pay(pool.job):
+    if pool.job and pool.job.undecided_pay:
         text += f" {describe_pool(pool)}"
     context.print_result({"amount": str(amount)}, format_paragraph(text))
 

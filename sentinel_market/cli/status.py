@@ -216,9 +216,8 @@ def _describe_work(status: AccountStatus) -> _Fields:
         yield "Verifying", _describe_job(job)
     for job in status.submitted:
         text = f"{_describe_job(job)}, {brief_amount(job.paid)} of {brief_amount(job.budget)} paid"
-        unsettled = (job.payroll.steps.held + job.payroll.steps.frozen) * job.terms.price
-        if unsettled:
-            text += f", and {brief_amount(unsettled)} held or frozen"
+        if job.undecided_pay:
+            text += f", and {brief_amount(job.undecided_pay)} held or frozen"
         if job.is_over:
             text += f"; `sentinel job close {job.number}` returns the rest"
         yield "Submitted", text

@@ -17,7 +17,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import NUM_RECENT_RECORDS, find_laggards
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import RoundPlan, count_steps_by_lease, plan_round
-from sentinel_market.protocol.signing import SigningKeys
+from sentinel_market.protocol.signing import SigningKeys, collect_signatures
 from sentinel_market.utils.errors import MalformedError
 
 _KEY_REFRESH_SECONDS: Final = 60
@@ -54,6 +54,16 @@ class JobSnapshot:
         """Return how many verifiers these keys sign for. Each verifier and each key counts at most once."""
         num_accounts = sum(not signers.isdisjoint(keys) for keys in self.verifier_keys)
         return min(num_accounts, sum(map(self.is_verifier, signers)))
+
+    def collect_quorum(self, digest: str, candidates: Sequence[tuple[str, str]]) -> list[bytes] | None:
+        """Return the signatures of a digest in the contract's form, or None if too few verifiers have signed it.
+
+        Args:
+            candidates: Untrusted pairs of a key's address and a signature in hex.
+        """
+        signatures = collect_signatures(self.verifier_keys, digest, candidates)
+        num_signers = len(set(signatures) - {b""})  # A key counts once, even if several verifiers name it.
+        return signatures if num_signers >= self.job.terms.threshold else None
 
 
 def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:

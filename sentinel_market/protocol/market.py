@@ -312,6 +312,11 @@ class Job:
         return self.is_over and self.payroll.steps.held == 0
 
     @property
+    def undecided_pay(self) -> int:
+        """The held and the frozen pay in base units, which a refund leaves in escrow."""
+        return (self.payroll.steps.held + self.payroll.steps.frozen) * self.terms.price
+
+    @property
     def seconds_without_settlement(self) -> int:
         """The time since the job's end or a later settlement. It is negative before the end."""
         return self.time - self.retained_from

@@ -49,6 +49,10 @@ class Outcome(IntEnum):
     GRANTED = 6
 
 
+UNDECIDED_OUTCOMES: Final = (Outcome.PENDING, Outcome.FAILED, Outcome.DAMAGED)
+"""The outcomes of held and frozen pay. No other outcome can change."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Sample:
     """All updates of one account in the records from `first_round` to `last_round`, which count from 1.

@@ -80,16 +80,11 @@ def acceptance_fees(terms: Terms) -> int:
     return terms.start_fee * len(terms.verifiers)
 
 
-def undecided_pay(job: Job) -> int:
-    """Return the held and the frozen pay, which a refund leaves in escrow."""
-    return (job.payroll.steps.held + job.payroll.steps.frozen) * job.terms.price
-
-
 def describe_refund(job: Job) -> str:
     """Describe the refund of a closed job, or when and how it is due."""
     if job.refunded:
         return f"Job {job.number} is over, and the rest of its budget has returned."
-    if job.has_ended and undecided_pay(job):
+    if job.has_ended and job.undecided_pay:
         again = _describe_later_refund(job, f"`sentinel job close {job.number}`")
         return f"Job {job.number} is over, and {show_amount(job.refund)} of its budget has returned. {again}"
     if job.has_ended:
@@ -121,13 +116,13 @@ def describe_pool(pool: Pool) -> str:
         return f"{name} has closed without a job, and {refund} returns each pledge."
     if pool.state == "ended":
         text = f"{name} has paid for job {job.number}, and {refund} returns each backer's share of the rest."
-        return f"{text} {_describe_later_refund(job, refund)}" if undecided_pay(job) else text
+        return f"{text} {_describe_later_refund(job, refund)}" if job.undecided_pay else text
     when = f"in at most {format_duration(job.ends_at - job.time)}" if job.is_closed else "after the job"
     return f"{name} pays for job {job.number}. {refund} returns each backer's share of the rest {when}."
 
 
 def _describe_later_refund(job: Job, command: str) -> str:
     return (
-        f"Pay of {show_amount(undecided_pay(job))} is still held or frozen. If a slash or the network's owner returns "
+        f"Pay of {show_amount(job.undecided_pay)} is still held or frozen. If a slash or the network's owner returns "
         f"some of it, run {command} again."
     )

@@ -17,7 +17,7 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering_folder import AnsweringFolder
-from sentinel_market.submitter.books import describe_refund, undecided_pay
+from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings
@@ -97,7 +97,7 @@ class Connection:
     def collect_refund(self, job: Job) -> None:
         """Collect the refund of a job that is over, and tell its submitter if another refund may follow."""
         submitter.collect_refund(self.sender, job)
-        if undecided_pay(job) and job.submitter == self.identity.account:
+        if job.undecided_pay and job.submitter == self.identity.account:
             log.warning(describe_refund(self.sender.market.get_job(job.id)))
 
     def collect_due_refunds(self) -> None:

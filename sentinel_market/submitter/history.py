@@ -38,7 +38,7 @@ from sentinel_market.protocol.messages import (
     find_agreed_points,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, is_saved, max_unrecorded_steps, plan_round
-from sentinel_market.protocol.settlement import Outcome, Payroll, Sample
+from sentinel_market.protocol.settlement import UNDECIDED_OUTCOMES, Outcome, Payroll, Sample
 from sentinel_market.protocol.verdict import Verdict, judge_job
 from sentinel_market.submitter.books import Books, read_books
 from sentinel_market.submitter.records import (
@@ -48,7 +48,7 @@ from sentinel_market.submitter.records import (
     read_metrics,
     read_recorded_metrics,
 )
-from sentinel_market.submitter.statement import UNDECIDED_OUTCOMES, sum_samples
+from sentinel_market.submitter.statement import sum_samples
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records

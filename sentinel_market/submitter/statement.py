@@ -9,12 +9,10 @@ from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Uint32
-from sentinel_market.protocol.settlement import Outcome, Payroll, Sample, StepTotals
+from sentinel_market.protocol.settlement import UNDECIDED_OUTCOMES, Outcome, Payroll, Sample, StepTotals
 from sentinel_market.protocol.verdict import Verdict, judge_payroll
 from sentinel_market.submitter.books import Books, read_books
 
-UNDECIDED_OUTCOMES: Final = (Outcome.PENDING, Outcome.FAILED, Outcome.DAMAGED)
-"""The outcomes of held and frozen pay. No other outcome can change."""
 _MAX_SAMPLE_STEPS: Final = 2**48
 
 

@@ -22,6 +22,7 @@ from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.steps.inputs import validation_batch
+from sentinel_market.engine.steps.loss_check import HARMFUL_ROUNDS
 from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
 from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -49,7 +50,6 @@ log = logging.getLogger(__name__)
 _SAVE_SECONDS: Final = 60
 _TRAIN_TO_SAVE_RATIO: Final = 50
 """Between two saves, a run trains for `_SAVE_SECONDS`, and at least this many times as long as a save takes."""
-_DAMAGED_ROUNDS: Final = 3
 
 
 class LocalRun:
@@ -162,7 +162,7 @@ class LocalRun:
             yield self._read_progress(self.steps, self.metrics)
         if self._is_damaged():
             step = self.spec.start.steps + self.steps
-            reason = f"most updates failed the loss check in {_DAMAGED_ROUNDS} rounds in a row, up to step {step}"
+            reason = f"most updates failed the loss check in {HARMFUL_ROUNDS} rounds in a row, up to step {step}"
             self._warnings = (f"The run is damaged: {reason}.",)
             raise DivergedError(
                 f"the run is damaged: {reason}; start again with a lower --learning-rate, in a new folder"
@@ -172,7 +172,7 @@ class LocalRun:
     def _is_damaged(self) -> bool:
         """Return whether most updates were left out in each of the newest rounds, as when verifiers end a swarm."""
         parallelism = self.spec.parallelism
-        round_starts = range(0, self.steps, self._round_steps)[-_DAMAGED_ROUNDS:]
+        round_starts = range(0, self.steps, self._round_steps)[-HARMFUL_ROUNDS:]
         for start in round_starts:
             stop = min(start + self._round_steps, self.steps)
             # The last round may have too few steps for all replicas.
@@ -180,7 +180,7 @@ class LocalRun:
             num_left_out = self.metrics.get(stop - 1, {}).get(LEFT_OUT_UPDATES, 0)
             if 2 * num_left_out <= num_updates:
                 return False
-        return len(round_starts) == _DAMAGED_ROUNDS
+        return len(round_starts) == HARMFUL_ROUNDS
 
     def _is_evaluation_due(self) -> bool:
         """Return whether the newest checkpoint is to be evaluated, and has not been yet."""

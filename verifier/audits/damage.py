@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from sentinel_market.engine.steps.loss_check import HARMFUL_ROUNDS
 from sentinel_market.node.session import JobSession, find_samples_file
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
@@ -25,7 +26,6 @@ from verifier.checkpoints.manager import CheckpointManager
 from verifier.court.reporter import FINDINGS_LABEL
 from verifier.steps.inbox import find_stored_step
 
-_HARMFUL_ROUNDS: Final = 3
 HARMFUL_STEPS: Final = Reason(
     cause=Cause.DAMAGED, details="the job is damaged: most steps have failed the loss check in three rounds in a row"
 )
@@ -90,11 +90,11 @@ class DamageCheck:
             self._save([])
         elif left_out[0] not in self.suspects:
             keep_inputs(self._session, left_out[0].digest, self._checkpoints)
-            self._save([*self.suspects, left_out[0]][-_HARMFUL_ROUNDS:])
+            self._save([*self.suspects, left_out[0]][-HARMFUL_ROUNDS:])
 
     def list_undecided(self) -> list[RecordedUpdate]:
         """Return the suspects whose replays decide whether the job ends. The next vote waits for them."""
-        if len(self.suspects) < _HARMFUL_ROUNDS or self.reason is not None:
+        if len(self.suspects) < HARMFUL_ROUNDS or self.reason is not None:
             return []
         return [update for update in self.suspects if update.digest not in self._passed]
 
@@ -106,7 +106,7 @@ class DamageCheck:
             self._save([suspect for suspect in self.suspects if suspect.round > update.round])
             return
         self._passed.add(update.digest)
-        if len(self.suspects) == _HARMFUL_ROUNDS and not self.list_undecided():
+        if len(self.suspects) == HARMFUL_ROUNDS and not self.list_undecided():
             self.reason = HARMFUL_STEPS
 
     def report_after_end(self, snapshot: JobSnapshot) -> None:

@@ -19,7 +19,6 @@ from sentinel_market.protocol.market import Settlement
 from sentinel_market.protocol.messages import SettlementMessage, Signed, to_printable
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.protocol.settlement import AWAITED_REPLAYS, Outcome, Sample
-from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.protocol.waits import verifier_statuses
 from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.utils.text import format_count, short_address
@@ -216,8 +215,8 @@ class Settler:
             if len(supporters[settlement]) < threshold:
                 continue
             digest = self._chain.domain.settlement_digest(settlement)
-            signatures = collect_signatures(snapshot.verifier_keys, digest, supporters[settlement])
-            if len(set(signatures) - {b""}) >= threshold:  # A key counts once, even if several verifiers name it.
+            signatures = snapshot.collect_quorum(digest, supporters[settlement])
+            if signatures is not None:
                 return settlement, signatures
         return None
 

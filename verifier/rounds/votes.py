@@ -16,7 +16,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Job, RoundRecord
 from sentinel_market.protocol.messages import Signed, VoteMessage, sign_message
 from sentinel_market.protocol.rounds import build_record
-from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 from verifier import turns
 
@@ -131,7 +130,7 @@ def find_quorum(
         # Counting is cheaper than checking the signatures.
         if snapshot.count_verifiers({signer for signer, _ in supporters[record]}) < threshold:
             continue
-        signatures = collect_signatures(snapshot.verifier_keys, domain.record_digest(record), supporters[record])
-        if len(set(signatures) - {b""}) >= threshold:  # A key counts once, even if several verifiers name it.
+        signatures = snapshot.collect_quorum(domain.record_digest(record), supporters[record])
+        if signatures is not None:
             return record, signatures
     return None

@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.settlement import Outcome, Sample
+from sentinel_market.protocol.settlement import UNDECIDED_OUTCOMES, Outcome, Sample
 from sentinel_market.utils.errors import ConfigError
-
-STATES: Final = {
-    Outcome.PENDING: "held",
-    Outcome.FAILED: "frozen: failed audit",
-    Outcome.DAMAGED: "frozen: damaged job",
-}
-"""The outcomes that leave a sample's pay in escrow, with their names for display."""
 
 
 def list_leftovers(chain: ChainClient, job: Job, numbers: Collection[int] = ()) -> list[Sample]:
@@ -25,7 +17,8 @@ def list_leftovers(chain: ChainClient, job: Job, numbers: Collection[int] = ()) 
     Raises:
         ConfigError: One of the numbers is not that of such a sample.
     """
-    left = {sample.number: sample for sample in chain.market.list_samples(job) if sample.outcome in STATES}
+    samples = chain.market.list_samples(job)
+    left = {sample.number: sample for sample in samples if sample.outcome in UNDECIDED_OUTCOMES}
     for number in numbers:
         if number not in left:
             raise ConfigError(
