@@ -37,7 +37,7 @@ def train(folder: Path, files: Path) -> None:
         job = client.post(client.quote(config.parent, write_sums(folder), options))
         for _ in job.follow():
             network.require_alive()
-        job.result(files / "result")
+        job.result(files / "result", optimizer=True)
         (files / "job.json").write_bytes(job.history().spec.to_bytes())
         with closing(sqlite3.connect(network.folder.path / "coordinator" / "coordinator.sqlite3")) as database:
             database.execute("VACUUM INTO ?", [str(files / "coordinator.sqlite3")])

@@ -102,7 +102,7 @@ def resume(
     """Continue training a result on this machine, with its optimizer state and its position in the data.
 
     Args:
-        folder: The result of an earlier run or job.
+        folder: The result of an earlier run, or of a job that was pulled with its optimizer state.
         best: Continue from its checkpoint with the best validation result instead of the last one.
         out: A new or empty folder for the new result, or the one in which the same call was interrupted.
         merge: Save the merged model instead of only the adapter.

@@ -116,12 +116,15 @@ class MemoryCoordinator:
         return self._shared
 
     def put_blob(self, job_id: str, data: bytes, *, pause: object = None, is_evidence: bool = False) -> str:
-        limit = self._storage.max_blob_bytes
-        if limit is not None and len(data) > limit:
-            raise RequestRefusedError(self._storage.refusal_status, f"the limit is {limit:,}")
+        self.probe_upload(job_id, len(data))
         self._storage.blobs[digest_blob(data)] = data
         self._storage.uploads.add((self._key, digest_blob(data)))
         return digest_blob(data)
+
+    def probe_upload(self, job_id: str, size: int) -> None:
+        limit = self._storage.max_blob_bytes
+        if limit is not None and size > limit:
+            raise RequestRefusedError(self._storage.refusal_status, f"the limit is {limit:,}")
 
     def has_blob(self, job_id: str, digest: str) -> bool:
         return digest in self._storage.blobs
@@ -130,6 +133,14 @@ class MemoryCoordinator:
         if len(self._storage.blobs.get(digest, b"")) > max_bytes:
             raise MalformedError(f"the blob is larger than {max_bytes:,} bytes")
         return self._storage.blobs.get(digest)
+
+    def get_range(self, job_id: str, digest: str, *, start: int, size: int, range_digest: str | None) -> bytes | None:
+        if digest not in self._storage.blobs:
+            return None
+        data = self._storage.blobs[digest][start : start + size]
+        if range_digest not in (None, digest_blob(data)):
+            raise CoordinatorUnavailableError(f"the coordinator sent wrong bytes for the blob {digest[:16]}")
+        return data
 
     def get_job_file(self, job: Job) -> JobSpec:
         return self._storage.spec

@@ -1,6 +1,7 @@
 """Typical machines, as they would list themselves. They are calculated from published figures, and none was measured.
 
-A GPU is assumed to sustain half of its published peak. All have a home link of 20 Mbit/s and 100 ms, and an NVMe disk.
+The RTX 4090 has the speeds of `lab.harness.step_count.count_listed_flops`, and the H100 half of its published peak.
+All have a home link of 20 Mbit/s and 100 ms, and an NVMe disk.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
-PORTABLE_SLOWDOWN_ON_GPU: Final = 2.2
-"""The time of a step in the portable class over its time with the GPU's own kernels in bf16."""
+PORTABLE_SLOWDOWN_ON_GPU: Final = 2.5
+"""The speed that a GPU lists for its own kernels in bf16, over the one that it lists for the portable class."""
 PORTABLE_SLOWDOWN_ON_CPU: Final = 2.0
 """The time of a step in the portable class over its time with the CPU's own kernels in fp32."""
 
@@ -43,7 +44,7 @@ def _machine(device: str, *, gpu_gib: int, host_gb: int, fp32_flops: float, half
 MACHINES: Final = {
     "cpu": _machine("CPU", gpu_gib=0, host_gb=16, fp32_flops=100e9, half_flops=10e9),
     "cpu server": _machine("CPU server", gpu_gib=0, host_gb=64, fp32_flops=2e12, half_flops=2e11),
-    "24gb": _machine("GeForce RTX 4090", gpu_gib=24, host_gb=64, fp32_flops=82.6e12 / 2, half_flops=165.2e12 / 2),
+    "24gb": _machine("GeForce RTX 4090", gpu_gib=24, host_gb=64, fp32_flops=54.9e12, half_flops=81.5e12),
     "80gb": _machine("H100", gpu_gib=80, host_gb=256, fp32_flops=67e12 / 2, half_flops=989e12 / 2),
 }
 
@@ -79,6 +80,7 @@ def market_of(machine: Machine, verifier: Machine | None = None, *, num_workers:
             account=to_checksum_address(bytes([1 + number]) * 20),
             machine=listed,
             hourly_price=usual_hourly_price(flops=listed.half_flops),
+            has_default_price=True,
             max_stake=MAX_AMOUNT - 1,
         )
         for number, listed in enumerate([verifier] + [worker] * num_workers)

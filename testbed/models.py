@@ -279,7 +279,9 @@ def make_job_spec(model: ModelSection, *, stages: int = 1, replicas: int = 1, **
 
 def with_corpus(spec: JobSpec, corpus: Corpus) -> JobSpec:
     """Return the job with this data."""
-    return replace(spec, data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes()), shards=len(corpus.shards)))
+    size = len(corpus.to_bytes())
+    data = DataSection(digest=corpus.digest, size=size, shards=len(corpus.shards), shard_bytes=corpus.shard_bytes)
+    return replace(spec, data=data)
 
 
 def pairs() -> Corpus:

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.engine.config.spec import ComputeClass, ModelSection, StartSection, shard_bytes
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection, StartSection
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
@@ -449,7 +449,7 @@ class ScriptedJob:
         """Return the data as a participant has it, who downloads its shards with this function."""
         if not self.corpus.shards and not self.spec.training.sampling:
             return self.corpus
-        fetch = partial(fetch_blob, max_bytes=shard_bytes(self.corpus.seq_len))
+        fetch = partial(fetch_blob, max_bytes=self.corpus.shard_bytes)
         return read_corpus(self.spec, self.corpus.to_bytes(), fetch)
 
     def build_stages(self) -> list[LocalStage]:
@@ -718,7 +718,7 @@ class ScriptedJob:
 
 def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
     """Return the digest by which a record names this state."""
-    return digest_blob(CheckpointManifest(stages=tuple(digest_blob(state.to_bytes()) for state in states)).to_bytes())
+    return digest_blob(with_manifest([state.to_bytes() for state in states])[-1])
 
 
 class _OpenQuestionError(Exception):

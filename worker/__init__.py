@@ -6,6 +6,7 @@ from the operations in `run`, and `loop` chooses between them. `service.serve` i
 - `search` finds a job and a slot, by the rules in `job_selection`.
 - `lease` holds a slot and leaves it without a drop, and `pay_tracker` limits the unpaid work.
 - `drops` explains how a lease has ended, and `held_pay` follows a swarm's pay until it is settled.
+- `state` catches up with the records, and keeps the result on the disk for later leases.
 - `link` exchanges tensors with the neighbouring stages.
 - `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
 - `device_check` is `sentinel doctor --device`.

@@ -294,10 +294,8 @@ def _compare_with_cpu(device: str, precision: Precision) -> str:
 def _build_large_step(
     device: str, precision: Precision, *, portable: bool
 ) -> tuple[vectors.StepCase, list[StageModel]]:
-    settings, num_sequences, length = choose_timed_model(device)
+    settings, _, length = choose_timed_model(device)
     settings["num_key_value_heads"] = 2  # Most models have grouped-query attention.
-    case = vectors.StepCase(
-        model=settings, method="lora", stored_type="bfloat16", microbatches=num_sequences // 2, seq_len=length
-    )
+    case = vectors.StepCase(model=settings, method="lora", stored_type="bfloat16", seq_len=length)
     with vectors.temporary_store():
         return case, case.build_stages(portable=portable, device=device, precision=precision)

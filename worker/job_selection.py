@@ -113,8 +113,9 @@ def require_worthwhile(
     if obstacle:
         raise ConfigError(f"this machine is {obstacle.reason}")
     hourly_pay = hourly_price(terms.price, step_seconds)
-    if terms.price < step_price(policy.hourly_price, step_seconds):
-        raise ConfigError(f"it pays {show_amount(hourly_pay)} an hour, below --min-pay")
+    if terms.price < step_price(policy.min_hourly_pay, step_seconds):
+        limit = "the default of --min-pay" if policy.has_default_price else "--min-pay"
+        raise ConfigError(f"it pays {show_amount(hourly_pay)} an hour, below {limit}")
     return hourly_pay
 
 

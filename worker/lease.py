@@ -24,7 +24,7 @@ from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, awaits_submitter, verifier_silence
+from sentinel_market.protocol.waits import Wait, awaits_submitter, patience_seconds, verifier_silence
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
 from worker.held_pay import HeldPayLog, require_settlements
@@ -171,7 +171,7 @@ class LeaseManager:
             self._check_held_pay(snapshot)
         except JobNotWorthwhileError as error:
             self.leave(error)
-        self._leave_if_verifiers_stay_away(are_missing=statuses is not None and not has_verifiers)
+        self._leave_if_verifiers_stay_away(spec, are_missing=statuses is not None and not has_verifiers)
         self._leave_if_stopped()
         pause = self._availability.reason
         if pause is not None:
@@ -254,16 +254,17 @@ class LeaseManager:
             cause = f"The slot's minimum hold ends in {time_left}. The worker then finishes its round to avoid a drop"
         log.info("%s. Press Ctrl-C again to stop at once.", cause)
 
-    def _leave_if_verifiers_stay_away(self, *, are_missing: bool) -> None:
+    def _leave_if_verifiers_stay_away(self, spec: JobSpec, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Time counts only while this worker can reach the coordinator."""
         now = self._participant.clock.now()
         may_leave = self._hold_seconds_left == 0  # During the minimum hold, the slot cannot be freed anyway.
-        # Verifiers count as missing only after a silent contact period, so the limit below is one period shorter.
+        # Verifiers count as missing only after a silent contact period, so this limit is one period shorter.
+        patience = patience_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:
             self._verifiers_missed_at = now
-        elif may_leave and now - self._verifiers_missed_at > (CONTACT_PERIODS_TO_LEAVE - 1) * self._contact_seconds:
+        elif may_leave and now - self._verifiers_missed_at > patience:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
 

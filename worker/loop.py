@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shards import ShardError
 from sentinel_market.engine.steps.inputs import read_corpus
@@ -28,6 +27,7 @@ from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError
 from worker.solo import train_run
 from worker.speed import DeliveredSpeed
+from worker.state import StageState
 from worker.swarm import SwarmMember
 from worker.trainer import StageTrainer
 
@@ -52,10 +52,11 @@ def train_lease(
         session.participant.clock,
         price=lease_manager.job.terms.price,
         promised_seconds=promised,
-        min_hourly_pay=policy.hourly_price,
+        min_hourly_pay=policy.min_hourly_pay,
         speed=speed,
     )
     train: Callable[[JobSnapshot], None] | None = None
+    state = StageState(session, trainer, max_disk_bytes=policy.max_disk_bytes)
     paid_at_failure = None
     warnings = WarningLog(log)
     while lease_manager.update(session.snapshot, spec, pay):
@@ -64,7 +65,12 @@ def train_lease(
                 corpus = _download_corpus(session)
                 lease_manager.report_obstacle(None)  # This changes the status from "preparing" to "working".
                 context = LeaseContext(
-                    session=session, lease_manager=lease_manager, pay_tracker=pay, trainer=trainer, corpus=corpus
+                    session=session,
+                    lease_manager=lease_manager,
+                    pay_tracker=pay,
+                    trainer=trainer,
+                    corpus=corpus,
+                    state=state,
                 )
                 if spec.is_swarm:
                     train = SwarmMember(context, policy.machine).train_round
@@ -85,6 +91,7 @@ def train_lease(
             require_working_devices(session.participant.devices, policy.listed_classes)
             log.warning("Job %d: %s. It is started again.", lease_manager.job.number, error)
         session.wait()
+    state.close()  # After an error, the state in memory may be half updated, so it is not kept.
     pay.decide_steps(session.snapshot)
     pay.log_pay(session.snapshot)
 
@@ -94,7 +101,7 @@ def _download_corpus(session: JobSession) -> Corpus:
     spec = session.spec
     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
     # `require_valid_reference` is skipped here, because the verifiers ran it on this data before accepting the job.
-    fetch_shard = partial(session.fetch_blob, max_bytes=shard_bytes(spec.model.seq_len))
+    fetch_shard = partial(session.fetch_blob, max_bytes=spec.data.shard_bytes)
     corpus = read_corpus(spec, data, fetch_shard)
     require_true_lengths(spec, corpus)
     return corpus

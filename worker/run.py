@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, TypeVar, cast
@@ -29,12 +29,14 @@ from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.exchange import RemoteResponder, ask_submitter
+from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
+    Envelope,
     QuestionMessage,
     Signed,
     UpdateMessage,
@@ -46,16 +48,18 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
+    MalformedError,
     RecoverableError,
     RewardError,
 )
-from sentinel_market.utils.files import disk_errors
+from sentinel_market.utils.files import disk_errors, write_atomically
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
+from worker.state import StageState
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
@@ -76,6 +80,7 @@ class LeaseContext:
     pay_tracker: PayTracker
     trainer: StageTrainer
     corpus: Corpus
+    state: StageState
 
 
 class TrainingRun:
@@ -107,6 +112,8 @@ class TrainingRun:
         # Each update names the digest of the update before it, so the updates form a hash chain.
         self._previous_digest = replica.previous[self.model.stage]
         self._step_began_at = 0.0
+        # The newest update of local steps is a whole round's work, so its message outlives a restart in this file.
+        self._update_file = context.session.participant.directory / self._lease.job / "messages" / "update.json"
         self._scores_signature: str | None = None
         self._download_error: str | None = None
         self._warnings = WarningLog(log)
@@ -135,7 +142,7 @@ class TrainingRun:
     def reuse_published_update(self, batch: Batch) -> QuantizedGradient | None:
         """If this step's update is published already, advance the cursor and return the update's gradient."""
         session = self._session
-        signed = self._find_update(self.cursor) or self._find_queued_update()
+        signed = self._find_update(self.cursor) or self._find_queued_update() or self._resume_upload()
         if signed is None:
             return None
         max_bytes = max_update_bytes(self.model, self.config)
@@ -230,6 +237,9 @@ class TrainingRun:
             compute_ms=max(0, round(1000 * seconds)),
         )
         signed = self._session.publish(message, label=self._step_id(), blobs=[blob])
+        if self.config.has_local_steps:
+            with suppress(OSError):  # Without this file, a restart only computes the update again.
+                write_atomically(self._update_file, signed.envelope.to_bytes())
         self._advance(signed.digest, message)
 
     def wait_for_delivery(self) -> None:
@@ -327,6 +337,24 @@ class TrainingRun:
             if isinstance(signed.message, UpdateMessage):
                 return cast("Signed[UpdateMessage]", signed)
         return None
+
+    def _resume_upload(self) -> Signed[UpdateMessage] | None:
+        """Queue and return the current step's update, if an earlier process has signed it and its files are intact."""
+        try:
+            signed = open_envelope(Envelope.from_bytes(self._update_file.read_bytes()))
+        except (OSError, MalformedError):
+            return None
+        message = signed.message
+        if not isinstance(message, UpdateMessage) or signed.signer != self._lease.key:
+            return None
+        expected = self._step_fields() | {"previous": self._previous_digest}
+        if any(getattr(message, name) != value for name, value in expected.items()):
+            return None
+        blob = read_blob(self._session.participant.directory / self._lease.job, message.blob)
+        if blob is None:
+            return None
+        self._session.outbox.add(self._step_id(), blobs=[blob], envelope=signed.envelope)
+        return cast("Signed[UpdateMessage]", signed)
 
     def _advance(self, digest: str, message: UpdateMessage) -> None:
         """Move past a published update, given its message with that message's digest."""

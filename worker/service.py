@@ -18,8 +18,10 @@ from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.node.estimates.traffic import describe_worker_traffic
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import JobProcess, require_working_devices
+from sentinel_market.node.kept_states import STATES_FOLDER, KeptStates
 from sentinel_market.node.maintenance import collect_money, remove_old_files
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
@@ -52,6 +54,7 @@ from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError
 from worker.search import NOT_ABOUT_THE_JOB, Candidate, JobSearch
 from worker.speed import DeliveredSpeed
+from worker.state import find_earlier_job
 from worker.trainer import StageTrainer, require_timely_step, require_trial_pass
 
 log = logging.getLogger(__name__)
@@ -193,6 +196,7 @@ class Worker:
             on_failure=self._handle_failure,
         )
         self._speed = DeliveredSpeed(options.policy, heartbeat)
+        self._kept = KeptStates(participant.directory)
         self._history = LeaseHistory(participant)
         self._served_job_ids: set[str] = set()
         self._checked_error: Exception | None = None
@@ -219,7 +223,7 @@ class Worker:
             with self._search.skipping_on_error(job):
                 self._history.require_scoring(job)
                 require_working_disks(self._participant.directory)
-                self._require_disk(candidate.spec)
+                self._require_disk(job, candidate.spec)
                 trainer = self._prepare_trainer(
                     job, candidate.spec, candidate.slot, stopping=self._availability.interrupting
                 )
@@ -227,7 +231,7 @@ class Worker:
                     self._require_min_pay(candidate, trainer)
                 elif job.id in self._served_job_ids:  # The worker may have lost its last slot here by being slow.
                     require_timely_step(trainer, candidate.spec, self._participant.clock)
-                self._require_disk(candidate.spec)  # The download of a base model may have taken the room.
+                self._require_disk(job, candidate.spec)  # The download of a base model may have taken the room.
                 # Loading a model can take minutes, in which the owner may have paused the worker.
                 lease = self._claim_slot(candidate) if self._may_claim() else None
                 if lease is None:
@@ -242,13 +246,14 @@ class Worker:
     def resume_slots(self) -> bool:
         """Resume work in the slots that this key still holds, as after a crash, and return whether there were any.
 
-        The files of all other jobs are deleted.
+        The files of all other jobs are deleted, except for their recently kept states.
         """
         participant = self._participant
         block = participant.chain.confirmed_block()
         leases = participant.chain.market.list_held_leases(participant.account, block=block)
         leases = [lease for lease in leases if lease.key == participant.key.address]
-        remove_old_files(participant, keep={lease.job for lease in leases})
+        remove_old_files(participant, keep={STATES_FOLDER, *(lease.job for lease in leases)})
+        self._kept.delete_old()
         self._explain_lost_lease(leases)
         for lease in leases:
             if not participant.stopping.is_set():
@@ -276,15 +281,20 @@ class Worker:
         """Return whether the worker is available for as long as it would have to hold a slot."""
         return self._availability.lasts(self._participant.chain.deployment.min_hold_period)
 
-    def _require_disk(self, spec: JobSpec) -> None:
-        self._policy.require_disk(spec, worker_disk_bytes(spec), self._participant.directory)
+    def _require_disk(self, job: Job, spec: JobSpec) -> None:
+        """Make room for a job's files, at the expense of other jobs' states. Raises JobUnavailableError."""
+        needed = worker_disk_bytes(spec)
+        own = find_earlier_job(self._participant, job.id, spec) or job
+        self._kept.make_room(own.id, needed, max_bytes=self._policy.max_disk_bytes)
+        present = self._kept.count_bytes(own.id) if spec.training.has_local_steps else 0
+        self._policy.require_disk(spec, needed, self._participant.directory, present=present)
 
     def _require_min_pay(self, candidate: Candidate, trainer: StageTrainer) -> None:
         """Measure a slow machine again. Raise JobUnavailableError if the slot now pays less than the owner's price."""
         seconds = require_timely_step(trainer, candidate.spec, self._participant.clock)
         pay = hourly_price(candidate.job.terms.price, self._speed.learn(candidate.spec, seconds))
         if pay < self._policy.hourly_price and not self._policy.has_default_price:
-            raise JobUnavailableError(f"it pays {show_amount(pay)} an hour at the present speed, below --min-pay")
+            raise JobUnavailableError(f"it pays only {show_amount(pay)} an hour at the present speed; see --min-pay")
 
     def _prepare_trainer(self, job: Job, spec: JobSpec, slot: int, *, stopping: threading.Event) -> StageTrainer:
         """Start the job's process and try a pass, so that little can fail after the claim.
@@ -340,6 +350,9 @@ class Worker:
         if job.terms.round_kind.holds_pay:
             wait = format_duration(pay_wait_seconds(candidate.spec))
             log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
+        if self._policy.machine is not None:
+            traffic = describe_worker_traffic(candidate.spec, self._policy.machine)
+            log.info("Job %d: expect about %s, after the first download.", job.number, traffic)
         return lease
 
     def _hold_slot(self, job: Job, lease: Lease) -> None:

@@ -10,10 +10,10 @@ The worker does not wait for that record. Its run goes on across rounds, until a
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job
 from worker.run import LeaseContext, TrainingRun
@@ -32,9 +32,11 @@ def train_run(context: LeaseContext, snapshot: JobSnapshot) -> None:
         return
     run = TrainingRun(context, snapshot, replica)
     state = _load_checkpoint(context, run, snapshot.job)
-    while True:
-        run.wait_until_step_is_due()
-        state = _train_step(run, state)
+    with closing(context.state):
+        while True:
+            run.wait_until_step_is_due()
+            state = _train_step(run, state)
+            context.state.note_step(state, run.cursor)
 
 
 def _train_step(run: TrainingRun, state: Checkpoint) -> Checkpoint:
@@ -58,12 +60,9 @@ def _train_step(run: TrainingRun, state: Checkpoint) -> Checkpoint:
 
 def _load_checkpoint(context: LeaseContext, run: TrainingRun, job: Job) -> Checkpoint:
     """Return this stage's weights and optimizer state in the job's newest record. Retry while the run lasts."""
-    participant = context.session.participant
 
     def after_step() -> None:
         context.pay_tracker.excuse_catching_up()
         run.require_running()
 
-    source = CheckpointSource(participant.coordinator, job.id, context.session.spec, wait=run.wait_after_error)
-    market = participant.chain.market
-    return run.retry(lambda: source.rebuild(run.model, market.iter_records(job), after_step=after_step))
+    return run.retry(partial(context.state.catch_up, job, wait=run.wait_after_error, after_step=after_step))

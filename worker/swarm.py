@@ -16,7 +16,6 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.estimates.machines import workload_on
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.listing import Machine
@@ -40,7 +39,8 @@ class SwarmMember:
         self._context = context
         self._session = context.session
         self._warnings = WarningLog(log)
-        self._cached = CachedState()
+        self._state: Checkpoint | None = None
+        self._checkpoint: str | None = None
         self._has_qualified = False
         self._clock = context.session.participant.clock
         # The time to quantize and upload an update. It is an estimate until the first round has measured it.
@@ -94,19 +94,19 @@ class SwarmMember:
     def apply_merged_updates(self, snapshot: JobSnapshot) -> Checkpoint:
         """Take the optimizer step of each round that was recorded since the last call, and return the stage's state.
 
-        That is usually one step. A newcomer starts from the newest uploaded checkpoint. Raises as `train_round` does.
+        That is usually one step. A newcomer starts from a kept state or a checkpoint. Raises as `train_round` does.
         """
-        session, plan = self._session, snapshot.plan
-        if self._cached.state is not None and self._cached.checkpoint == plan.checkpoint:
-            return self._cached.state
-        source = CheckpointSource(session.participant.coordinator, plan.job, session.spec, wait=self._wait_after_error)
+        plan = snapshot.plan
+        if self._state is not None and self._checkpoint == plan.checkpoint:
+            return self._state
+        self._state = None  # Catching up may overwrite or free it.
         try:
-            records = session.participant.chain.market.iter_records(snapshot.job)
-            state = source.rebuild(self._context.trainer, records, cached=self._cached, after_step=self._after_step)
+            state = self._context.state.catch_up(snapshot.job, wait=self._wait_after_error, after_step=self._after_step)
         except RecoverableError as error:
             self._wait_after_error(error)
             raise RunEndedError from None
-        self._cached = CachedState(state, steps=plan.recorded_steps, checkpoint=plan.checkpoint)
+        self._state = state
+        self._checkpoint = plan.checkpoint
         self._context.lease_manager.report_obstacle(None)
         return state
 

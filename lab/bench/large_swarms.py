@@ -1,7 +1,7 @@
 """Forecast what a swarm of 1.1B, 4B or 8B parameters needs, takes and costs, against equally fast rented H100s.
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
-periods and a default coordinator. Workers have home links. Four verifiers have the workers' machine, with a larger disk
+periods and a default coordinator. Workers have home links. Four verifiers have the workers' card, more RAM and disk,
 and a gigabit link. The coordinator's link is not limited. The slowest jobs set the longest deadline, a year.
 The network does not slash on GPUs.
 """
@@ -50,7 +50,7 @@ SMALLEST_MACHINES: Final = {
     name: _RTX_4090.model_copy(
         update={"gpu_bytes": gpu_gib << 30, "host_bytes": host_gb * 10**9, "disk_bytes": disk_gb * 10**9}
     )
-    for name, gpu_gib, host_gb, disk_gb in (("1.1B", 8, 24, 150), ("4B", 12, 64, 150), ("8B", 24, 128, 250))
+    for name, gpu_gib, host_gb, disk_gb in (("1.1B", 8, 16, 150), ("4B", 12, 32, 150), ("8B", 24, 64, 250))
 }
 """They differ from an RTX 4090 only in their memory and disk."""
 _H100_RENT: Final = 2.70
@@ -60,12 +60,14 @@ _CLASSES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (("native", {}), ("por
 
 def make_large_request(name: str, machine: Machine | None = None, **options: Any) -> JobRequest:
     """Return the request to pretrain a model of `TOKENS` on 32 equal machines, by default RTX 4090s with enough RAM."""
-    machine = machine or SMALLEST_MACHINES[name].model_copy(update={"gpu_bytes": _RTX_4090.gpu_bytes})
+    machine = machine or SMALLEST_MACHINES[name].model_copy(
+        update={"gpu_bytes": _RTX_4090.gpu_bytes, "host_bytes": 10**11}
+    )
     settings = {"compute_class": None} | (LONGEST_DEADLINE if name == "8B" else {})
     request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **settings | options)
     members = market_of(machine, num_workers=REPLICAS)
     defaults, [first] = ShareOptions(), members.list_online("verifier")
-    server = first.machine.model_copy(update=GIGABIT | {"disk_bytes": VERIFIER_DISK_BYTES})
+    server = first.machine.model_copy(update=GIGABIT | {"host_bytes": 128 * 10**9, "disk_bytes": VERIFIER_DISK_BYTES})
     verifiers = [
         first.model_copy(update={"account": "0x" + str(9 - number) * 40, "machine": server})
         for number in range(defaults.countersignatures + 2)

@@ -127,10 +127,14 @@ def muloco_outer_optimizer(replicas: int) -> Iterator[None]:
         yield
 
 
-def train(model: StageModel, spec: TrainSpec, corpus: Corpus, *, paces: Sequence[float]) -> Run:
+def train(
+    model: StageModel, spec: TrainSpec, corpus: Corpus, *, paces: Sequence[float], weights: Tensor | None = None
+) -> Run:
     """Train until all batches are read. `paces` has each worker's share of the local steps, the fastest first."""
     config = training_config(spec)
     state = Checkpoint.initial(model, spec.seed)
+    if weights is not None:
+        state = replace(state, weights=weights)
     cursors = [0] * config.replicas
     num_rounds = num_updates = num_left_out = 0
     while sum(cursors) < config.steps:
@@ -152,17 +156,22 @@ def train(model: StageModel, spec: TrainSpec, corpus: Corpus, *, paces: Sequence
 
 
 def measure(trial: Trial, corpus: Corpus) -> tuple[float, Run]:
-    """Train, and return the validation loss in nats. Its rows are spread evenly over files that no run reads."""
+    """Train, and return the validation loss in nats."""
     spec = make_spec(trial)
     model = StageModel(spec.model)
     with muloco_outer_optimizer(trial.replicas) if trial.recipe == "muloco" else nullcontext():
         run = train(model, spec, corpus, paces=torch.linspace(1, trial.slowest, trial.replicas).tolist())
+    return measure_loss(model, run.weights, corpus, spec=spec), run
+
+
+def measure_loss(model: StageModel, weights: Tensor, corpus: Corpus, *, spec: TrainSpec) -> float:
+    """Return the validation loss in nats. Its rows are spread evenly over text that no run reads."""
     stride = len(corpus.validation) // _VALIDATION_ROWS
     rows = [index * stride for index in range(_VALIDATION_ROWS)]
     validation = make_batch(corpus.validation, rows, microbatch_size=64)
-    loss = evaluate([model], [run.weights], validation, config=training_config(spec)).loss
+    loss = evaluate([model], [weights], validation, config=training_config(spec)).loss
     assert loss is not None
-    return loss, run
+    return loss
 
 
 def interpolate_tokens(losses: dict[int, float], loss: float) -> float | None:

@@ -27,6 +27,7 @@ from lab.bench.local_rounds import MODEL, ROUNDS, SPEEDS, Job
 from lab.bench.swarm_price import make_scaling_request
 from lab.harness.tables import print_table
 from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.config.spec import GradientBits
 from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
@@ -55,8 +56,8 @@ Baselines = Mapping[TensorStream, Baseline]
 class Verifier:
     """The EMA check of one job's rounds, by the functions that a verifier calls."""
 
-    def __init__(self, seed: int, folder: Path | None) -> None:
-        self._job = Job(seed)
+    def __init__(self, seed: int, bits: GradientBits, folder: Path | None) -> None:
+        self._job = Job(seed, bits)
         self._rounds = self._job.train(folder)
         self._generator = random.Random(seed)
         self._falsify = cache(self._make_lie)
@@ -228,6 +229,7 @@ def main() -> None:
     """Run the trials."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[2, 3], help="the rules were chosen with 0 and 1")
+    parser.add_argument("--bits", type=int, choices=[1, 2, 4, 8], default=4, help="the bit width of an update")
     parser.add_argument("--variants", nargs="*", choices=VARIANTS, default=VARIANTS, help="none: only skipped steps")
     parser.add_argument("--cache", type=Path, help="a folder that keeps the honest rounds for the next run")
     parser.add_argument("--time", action="store_true", help="only calculate the metric's share of a verifier's time")
@@ -237,7 +239,7 @@ def main() -> None:
         return
     torch.manual_seed(0)
     with class_settings(1):
-        verifiers = [Verifier(seed, arguments.cache) for seed in arguments.seeds]
+        verifiers = [Verifier(seed, arguments.bits, arguments.cache) for seed in arguments.seeds]
         for variant in arguments.variants:
             with use_variant(variant):
                 measure(verifiers, variant, [*PAPER_ATTACKS, *(OTHER_ATTACKS if variant == "product" else ())])

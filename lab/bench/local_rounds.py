@@ -10,6 +10,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import GradientBits
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch, training_config
@@ -38,7 +39,7 @@ class HonestRound:
 class Job:
     """A Llama of 0.4M weights, which learns Python source code from random weights with Muon."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, bits: GradientBits) -> None:
         spec = make_job_spec(
             MODEL,
             replicas=len(SPEEDS),
@@ -50,7 +51,7 @@ class Job:
             optimizer="muon",
             learning_rate=0.006,
             min_learning_rate=0.0006,
-            bits=4,
+            bits=bits,
         )
         self.spec = replace(spec, seed=seed)
         self.config = training_config(self.spec)
@@ -63,7 +64,7 @@ class Job:
 
     def train(self, cache: Path | None) -> list[HonestRound]:
         """Return all rounds. A file in the folder `cache` keeps them for the next run."""
-        file = cache / f"rounds-{self.spec.seed}.pt" if cache else None
+        file = cache / f"rounds-{self.spec.seed}-{self.config.bits}.pt" if cache else None
         if file and file.exists():
             rounds: list[HonestRound] = torch.load(file, weights_only=False)
             return rounds

@@ -1,6 +1,7 @@
 """Does a card hold a local step with streamed trained layers, and how fast is that step? All figures are calculated.
 
-The job's own stage takes one step of 32,768 tokens on the simulated CUDA device, at true width and without values.
+The job's own stage takes an update's second step, of 32,768 tokens on the simulated CUDA device.
+It has the true width, but no values.
 It runs with two layers and with three, and the other layers are extrapolated. Kernels take the time of an RTX 4090
 (see `lab.harness.step_count`). Copies run at 10 GB/s in both directions together, and overlap only with the kernels
 that the stage launches before it waits for those copies. The control lets no copy overlap.
@@ -13,8 +14,9 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
-from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+import math
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 from unittest.mock import patch
@@ -26,6 +28,8 @@ from lab.bench import price_table, swarm_price
 from lab.harness.step_count import time_kernel
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection, Precision
 from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.models.layout import ALIGNMENT
+from sentinel_market.engine.optim import state
 from sentinel_market.engine.stages.copier import Copier
 from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
@@ -46,7 +50,6 @@ CONFIGS: Final = {
 }
 CARD_BYTES: Final = {"1.1B": 8 * 10**9, "4B": 12 * 10**9, "8B": 24 * 10**9}
 _SEQ_LEN: Final = 1024
-_LARGE: Final = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,10 @@ def _trace_on_gpu(spec: JobSpec, streams: bool, num_layers: int) -> Trace:
     with patch.object(memory, "needs_activation_checkpointing", return_value=checkpoints):
         stage = make_stage(spec, 0, "cuda", group=config.num_microbatches if streams else memory.RESIDENT)
     stage.load_weights(torch.empty(stage.size))
-    with _untouched_host_memory(), trace_kernels() as launches, _timing_overlaps(launches) as overlaps:
+    with _untouched_host_memory():  # The first step makes the optimizer's state, and counts only for the peak.
+        stage.run_microbatches([Microbatch(tokens, tokens)], config, tokens.numel())
+        stage.step_locally(config.learning_rate, config)
+    with trace_kernels() as launches, _timing_overlaps(launches) as overlaps:
         stage.run_microbatches([Microbatch(tokens, tokens)] * config.num_microbatches, config, tokens.numel())
         stage.step_locally(config.learning_rate, config)
     peak = torch.cuda.max_memory_allocated() + CONTEXT_BYTES
@@ -123,17 +129,16 @@ def _time_kernels(launches: Sequence[Launch]) -> float:
 @contextmanager
 def _untouched_host_memory() -> Iterator[None]:
     """Leave the host's copy of the weights and its moments unwritten, so that they take no memory."""
+    encode_weights = state.encode_weights
 
-    def skip_writing(original: Callable[..., Tensor]) -> Callable[..., Tensor]:
-        def call(tensor: Tensor, **options: Any) -> Tensor:
-            is_large = tensor.is_cpu and tensor.is_floating_point() and tensor.numel() > _LARGE
-            return torch.empty_like(tensor) if is_large else original(tensor, **options)
+    def encode(weights: Tensor, seed: str | None = None) -> list[Tensor]:
+        if not weights.is_cpu:
+            return encode_weights(weights, seed)
+        num_blocks = math.ceil(weights.numel() / ALIGNMENT)
+        return [torch.empty(num_blocks, ALIGNMENT, dtype=torch.int16), torch.empty(num_blocks, 1)]
 
-        return call
-
-    with ExitStack() as patches:
-        for owner, name in ((Tensor, "clone"), (torch, "zeros_like")):
-            patches.enter_context(patch.object(owner, name, skip_writing(getattr(owner, name))))
+    make_moments = patch.object(torch, "zeros_like", torch.empty_like)(state.make_moments)
+    with patch.multiple(state, encode_weights=encode, make_moments=make_moments):
         yield
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import signal
 import time
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -30,10 +31,13 @@ AUDIT_MARK = "an audit begins"
 SLOWDOWN = 10
 
 
-def serve_paced(*, role: str, name: str, pace: float) -> None:
+def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) -> None:
     """Serve until SIGTERM, and print a line for each audit.
 
     SIGUSR1 makes a worker `SLOWDOWN` times slower, and SIGUSR2 ends that.
+
+    Args:
+        gate: After its local steps, a worker creates this file, and waits until it is deleted.
     """
 
     class PacedTrainer(StageTrainer):
@@ -52,6 +56,13 @@ def serve_paced(*, role: str, name: str, pace: float) -> None:
             norm = super().step_locally(lr, config)
             self._finish_step()
             return norm
+
+        def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+            if gate is not None and self.cursor is not None:
+                gate.touch()
+                while gate.exists():
+                    time.sleep(0.2)
+            return super().compute_pseudo_gradient(weights)
 
         def _finish_step(self) -> None:
             self._due_at += self.step_seconds
@@ -84,6 +95,7 @@ def main() -> None:
     parser.add_argument("role", choices=("worker", "verifier"))
     parser.add_argument("name", help="the identity; that of a worker ends in its slot, as in worker-0")
     parser.add_argument("pace", type=float, help="the least seconds of a step, also in an audit")
+    parser.add_argument("--gate", type=Path, help="a file that holds back each update of local steps")
     serve_paced(**vars(parser.parse_args()))
 
 

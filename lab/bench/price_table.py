@@ -29,7 +29,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.options import NATIVE, PORTABLE
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
-from testbed.estimates import estimate_job, estimate_rent
+from testbed.estimates import Estimate, estimate_job, estimate_rent
 from testbed.machines import MACHINES, market_of
 from testbed.shapes import QWEN3_SIZES, grpo_request
 
@@ -128,13 +128,14 @@ def _print_counts() -> None:
     print_table(columns, map(_describe_count, plans, counts))
 
 
-def _quote(request: JobRequest) -> str:
+def _quote(request: JobRequest, rent: Estimate) -> str:
     try:
         plan = plan_job(request)
     except ConfigError as refusal:
         print(f"{request.model.name} is refused: {refusal}")
         return "refused"
-    return f"{estimate_job(request, plan)}, {plan.spec.compute_class.kind}"
+    quoted = estimate_job(request, plan)
+    return f"{quoted} ({quoted.price / rent.price:.2f} x), {plan.spec.compute_class.kind}"
 
 
 def _describe_prices(request: JobRequest) -> list[str]:
@@ -142,7 +143,8 @@ def _describe_prices(request: JobRequest) -> list[str]:
     mixed = replace(request, market=market_of(card, verifier=card))  # They share only the portable class.
     audited = replace(mixed, options=replace(mixed.options, audit="all"))
     name = f"{request.model.name}, {request.options.objective}"
-    return [name, str(estimate_rent(request)), *map(_quote, (mixed, audited, request))]
+    rent = estimate_rent(request)
+    return [name, str(rent), *(_quote(variant, rent) for variant in (mixed, audited, request))]
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ import math
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,6 +25,7 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.utils.mapped import Blob
 from testbed.corpus import standard_library
 from testbed.network import PASSWORD, SUBMITTER, LabNetwork
 from testbed.workloads import store_weights
@@ -143,7 +144,9 @@ def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
         yield running
 
 
-def post_job(network: LabNetwork, spec: JobSpec, data: bytes, verifiers: tuple[str, ...] = ()) -> str:
+def post_job(
+    network: LabNetwork, spec: JobSpec, data: bytes, verifiers: tuple[str, ...] = (), *, start: Sequence[Blob] = ()
+) -> str:
     """Post a job on a network without fees, by default with all verifiers, at one base unit a step. Return its id."""
     verifiers = verifiers or network.verifier_accounts
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
@@ -166,6 +169,7 @@ def post_job(network: LabNetwork, spec: JobSpec, data: bytes, verifiers: tuple[s
         )
         job_id = chain.market.post_job(terms, secrets.token_bytes(32))
         with CoordinatorClient(network.url, chain.domain, key) as coordinator:
-            coordinator.put_blob(job_id, data)
+            for blob in (data, *start):
+                coordinator.put_blob(job_id, blob)
             coordinator.put_job_file(job_id, spec.to_bytes())
     return job_id

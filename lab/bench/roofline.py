@@ -2,7 +2,7 @@
 
 The GPU's time is calculated from the kernels that inductor generates; see `lab.harness.step_count`. Python's time is
 measured on this CPU, with all sizes divided by 64: the same calls, with next to no arithmetic. A step takes the larger
-of the two. This needs `make triton`.
+of the two. `--listing` compares the speed that `sentinel join` lists with the whole model's. Both need `make triton`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import torch
 
-from lab.harness.step_count import count_steps
+from lab.harness.step_count import compare_listings, count_steps
 from lab.harness.tables import print_table
 from sentinel_market.engine.compute import attention, chunks, products
 from sentinel_market.engine.compute.classes import apply_settings, portable_class
@@ -60,18 +60,36 @@ def time_python(spec: JobSpec) -> float:
     return min(seconds)
 
 
+def _make_specs(length: int) -> tuple[JobSpec, JobSpec]:
+    """Return the job in a native class, and in the portable class."""
+    native = llama_spec("8B", quantization="none", seq_len=length)
+    return native, replace(native, compute_class=portable_class(), training=replace(native.training, precision="fp32"))
+
+
+def _print_listings() -> None:
+    native, portable = _make_specs(2048)
+    speeds = compare_listings([native, portable], compiled=False) + compare_listings([portable], compiled=True)
+    names = ("native", "portable, eager", "portable, compiled")
+    rows = []
+    for name, (listed, delivered) in zip(names, speeds, strict=True):
+        rows.append((name, f"{listed / 1e12:.1f}", f"{delivered / 1e12:.1f}", f"{listed / delivered:.2f}"))
+    print_table(("class", "listed TFLOP/s", "delivered TFLOP/s", "ratio"), rows)
+
+
 def main() -> None:
     """Print the table in Markdown."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--lengths", type=int, nargs="+", default=_LENGTHS, help="the tokens of a sequence")
-    lengths = parser.parse_args().lengths
+    parser.add_argument("--listing", action="store_true", help="compare the listed and the delivered speed instead")
+    arguments = parser.parse_args()
+    if arguments.listing:
+        _print_listings()
+        return
     apply_settings(threads=1)
     use_implementation(Implementation(compiled=True))
-    specs = []
-    for length in lengths:
-        native = llama_spec("8B", quantization="none", seq_len=length)
-        portable = replace(native, compute_class=portable_class(), training=replace(native.training, precision="fp32"))
-        specs += [native, portable]
+    specs: list[JobSpec] = []
+    for length in arguments.lengths:
+        specs += _make_specs(length)
     rows, seconds = [], {}
     for spec, count in zip(specs, count_steps([(spec, memory.RESIDENT) for spec in specs]), strict=True):
         python = time_python(spec)

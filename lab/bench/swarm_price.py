@@ -53,6 +53,8 @@ LONGEST_DEADLINE: Final[dict[str, Any]] = {"deadline_hours": 365 * 24}
 """The option of a job that could not end within a year if only an eighth of its workers came."""
 VERIFIER_DISK_BYTES: Final = 20 * 10**12
 HELD_PAY_COLUMNS: Final = ("samples per record", "stake", "wait for pay", "settling", "verifier's disk")
+_SHARD_BYTES: Final = 141_000
+"""A shard of text whose token ids have 17 bits."""
 _SEQUENCES: Final = 5000 * 16 * 32
 _PAPER: Final = {"replicas": 16, "batch_size": 32}
 
@@ -73,7 +75,9 @@ def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **o
     settings: dict[str, Any] = {"epochs": 1, "compute_class": "native", **options}
     return JobRequest(
         model=with_architecture(ModelSection(name=name, method="full", seq_len=SEQ_LEN), CONFIGS[name]),
-        data=DataSection(digest="0" * 64, size=10**8, shards=_SEQUENCES // shard_rows(SEQ_LEN)),
+        data=DataSection(
+            digest="0" * 64, size=10**8, shards=_SEQUENCES // shard_rows(SEQ_LEN), shard_bytes=_SHARD_BYTES
+        ),
         shape=DataShape(sequences=_SEQUENCES, examples=_SEQUENCES, mean_length=SEQ_LEN, validation_sequences=64),
         options=Options(**settings),
         market=replace(
@@ -175,7 +179,7 @@ def make_grpo_request(replicas: int = 16, **options: Any) -> JobRequest:
     return replace(
         request,
         model=with_architecture(model, CONFIGS["1.1B"]),
-        data=replace(request.data, shards=0),
+        data=replace(request.data, shards=0, shard_bytes=0),
         sampling=SamplingSection(max_tokens=712, stop_tokens=(2,), rewards=(Reward(kind="exact"),)),
     )
 
@@ -329,6 +333,7 @@ def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
         yield f"1.1B, 10B tokens, {replicas} RTX 4090s", make_scaling_request(replicas, [1.0] * replicas, tokens=1e10)
     yield "The same 16, open to all cards", make_scaling_request(16, [1.0] * 16, tokens=1e10, compute_class=None)
     yield "1.1B, 100B tokens, 64 unequal cards", make_crowd_request(64, tokens=1e11)
+    yield "The same, of which 20 are RTX 4090s in a native class", make_mixed_request(64, 20, tokens=1e11)
     for billions in (10, 20, 100):
         crowd = f"16 unequal cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
         request = partial(make_mixed_request, tokens=billions * 1e9, **(LONGEST_DEADLINE if billions == 100 else {}))

@@ -10,21 +10,26 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final
-from unittest.mock import patch
+from typing import Any, Final
+from unittest.mock import DEFAULT, patch
 
 import torch
 
 from sentinel_market.engine.compute import fusion
 from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.conformance import vectors
 from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.estimates import memory
+from sentinel_market.estimates import memory, speed
+from sentinel_market.estimates.fitting import fit_workload
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
+from testbed.machines import MACHINES
 from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from testbed.simulated_cuda.inductor import generate_triton, require_triton
 
@@ -72,10 +77,70 @@ def count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
 
 
 def _count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
-    use_implementation(Implementation(tensor_cores=True, compiled=True), "cuda")
+    with _portable_kernels(compiled=True):
+        return [_count_step(spec, group) for spec, group in jobs]
+
+
+@contextmanager
+def _portable_kernels(*, compiled: bool) -> Iterator[None]:
+    """In a process that sees the device, choose the kernels of the portable class."""
+    use_implementation(Implementation(tensor_cores=True, compiled=compiled), "cuda")
     # A kernel that fails to compile only warns, and would be counted in its eager form.
     with generate_triton(), patch.object(fusion.log, "warning", side_effect=RuntimeError("a kernel did not compile")):
-        return [_count_step(spec, group) for spec, group in jobs]
+        yield
+
+
+def count_listed_flops(timed_model: tuple[dict[str, Any], int, int], spec: JobSpec) -> int:
+    """In a process that sees the device, return the FLOP/s that `sentinel join` lists for a job's class and precision.
+
+    The product's own benchmark runs, with the time of its kernels in place of the clock.
+
+    Args:
+        timed_model: The result of `speed.choose_timed_model` in a process without the device, which would shrink it.
+    """
+    with (
+        patch.multiple(
+            speed,
+            choose_timed_model=lambda _device: timed_model,
+            time_fastest_run=_count_seconds,
+            prepare_child=DEFAULT,
+            enter_implementation=DEFAULT,
+        ),
+        # The device has no values, so the host need not draw any weights.
+        patch.multiple(StageModel, initial_weights=DEFAULT, load_weights=DEFAULT),
+        patch.object(vectors, "normals", return_value=torch.zeros(1)),
+    ):
+        if spec.compute_class.is_portable:
+            return speed._measure_portable_flops("cuda", fusion.get_implementation())
+        return speed._measure_flops("cuda", spec.training.precision)
+
+
+def count_delivered_flops(spec: JobSpec) -> float:
+    """In a process that sees the device, return the FLOP/s with which the quote would predict a job's counted time."""
+    count = _count_step(spec, memory.RESIDENT)
+    workload = fit_workload(spec, MACHINES["24gb"], streaming=None)
+    return count.sequences * workload.num_passes * workload.forward_flops / count.seconds
+
+
+def compare_listings(specs: Sequence[JobSpec], *, compiled: bool) -> list[tuple[int, float]]:
+    """Return the listed and the delivered FLOP/s for each job, with compiled or eager portable kernels."""
+    require_triton()
+    gpu = Gpu(has_values=False)
+    return call_on_gpu(gpu, _compare_listings, speed.choose_timed_model("cuda"), specs, compiled)
+
+
+def _compare_listings(
+    timed_model: tuple[dict[str, Any], int, int], specs: Sequence[JobSpec], compiled: bool
+) -> list[tuple[int, float]]:
+    with _portable_kernels(compiled=compiled):
+        return [(count_listed_flops(timed_model, spec), count_delivered_flops(spec)) for spec in specs]
+
+
+def _count_seconds(task: Callable[[], object]) -> float:
+    task()  # The first pass compiles, and finds the scales of the frozen matrices.
+    with trace_kernels() as launches:
+        task()
+    return max(sum(map(time_kernel, launches)), len(launches) * _LAUNCH_SECONDS)
 
 
 def _count_step(spec: JobSpec, group: int) -> StepCount:

@@ -188,6 +188,7 @@ def watch(
 @click.argument("folder", type=PATH)
 @_key
 @click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter.")
+@click.option("--optimizer", is_flag=True, help="Also download the optimizer state, or add it to an earlier result.")
 @click.option(
     "--record", type=int, metavar="NUMBER", help="Download the checkpoint of this round record instead of the latest."
 )
@@ -202,10 +203,14 @@ def watch(
     help="The chat_template.jinja of its result, if the job was posted from another machine.",
 )
 def pull(context: CommandContext, *, number: int, folder: Path, key: str, **options: Any) -> None:
-    """Download a job's latest model to a new directory, and verify it against the chain."""
+    """Download a job's latest model to a new directory, and verify it against the chain.
+
+    If it is interrupted, the same command resumes the download.
+    """
     get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal, result_json
+    from sentinel_market.submitter.pull import describe_optimizer_state
     from sentinel_market.train.tune import TuneResult
 
     with unlocked_client(context, key) as client:
@@ -213,7 +218,10 @@ def pull(context: CommandContext, *, number: int, folder: Path, key: str, **opti
     if context.as_json:
         context.print_result(result_json(TuneResult(folder=folder, record=record)) | {"job": number}, "")
     else:
-        open_terminal(context).show_result(folder, record)
+        terminal = open_terminal(context)
+        for paragraph in describe_optimizer_state(folder, number, options["record"]):
+            terminal.print_paragraph(paragraph)
+        terminal.show_result(folder, record)
 
 
 @subcommand(job_group, "close", example="sentinel job close 1")

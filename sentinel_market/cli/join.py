@@ -187,7 +187,7 @@ def _ask_consent(
     context: CommandContext, consent: Consent, *, hourly_price: int | None, yes: bool, machine: Machine | None = None
 ) -> bool:
     """Show the terms, and return whether the user accepts them now or has done so before."""
-    from sentinel_market.cli.membership.consent import describe_terms, read_consents
+    from sentinel_market.cli.membership.consent import describe_terms, describe_traffic, read_consents
     from sentinel_market.node.measurement import describe_machine
 
     account = context.reader.vault.get_account(context.resolve_account(consent.name))
@@ -196,9 +196,10 @@ def _ask_consent(
     terms |= describe_terms(
         context.reader, consent.options, stake=stake, added_stake=consent.added_stake, hourly_price=hourly_price
     )
+    terms["Traffic"] = describe_traffic(machine, consent.options.role)
     has_accepted = any(earlier.covers(consent) for earlier in read_consents(context.settings))
     if has_accepted:
-        terms = {label: text for label, text in terms.items() if label in ("Machine", "Pay")}
+        terms = {label: text for label, text in terms.items() if label in ("Machine", "Pay", "Traffic")}
     click.echo(f"\n{format_fields(terms)}\n")
     if has_accepted or yes or confirm(f"Start as a {consent.options.role}?", otherwise="nothing was started"):
         consent.save(context.settings)

@@ -14,7 +14,7 @@ from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 from sentinel_market.submitter.tune import train_on_network
-from sentinel_market.train.tune import choose_folder, evaluate, require_outputs
+from sentinel_market.train.tune import choose_folder, evaluate, lacks_optimizer_state, require_outputs
 
 
 def unlocked_client(context: CommandContext, key: str) -> Client:
@@ -43,16 +43,27 @@ def continue_from(context: CommandContext, earlier: EarlierJob, changes: Mapping
         _confirm_and_post(context, client, client.quote_continuation(earlier, dry_run=run.plan_only, **changes), run)
 
 
-def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) -> EarlierJob:
-    """Return the checkpoint of a job that is named by its number or by its result folder."""
-    if not job.isdecimal():
+def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool, download: bool) -> EarlierJob:
+    """Return the checkpoint of a job that is named by its number or by its result folder.
+
+    Args:
+        download: See `JobHandle.fetch_checkpoint`.
+    """
+    if not job.isdecimal() and not lacks_optimizer_state(job, best=best):
         return Client(key, context.settings).read_checkpoint(job, best=best)
+    if not job.isdecimal():
+        context.print_note(
+            f"{job} has only the weights, so its optimizer state is downloaded first. To plan or to continue on the "
+            "network without that download, name the job's number instead."
+        )
     _ = context.reader  # A missing network is reported before a missing key.
     with unlocked_client(context, key) as client:
+        if not job.isdecimal():
+            return client.read_checkpoint(job, best=best)
         handle = client.job(int(job))
         for warning in handle.history().describe_unaudited():
             open_terminal(context).print_paragraph(warning)
-        return handle.fetch_checkpoint()
+        return handle.fetch_checkpoint(download=download)
 
 
 def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> None:

@@ -29,7 +29,8 @@ shared_options = combine_options(
     click.option(
         "--min-pay",
         metavar="AMOUNT",
-        help="Minimum estimated pay per hour. Default: in proportion to the measured speed.",
+        help="Estimated pay per hour that a worker demands. A verifier accepts 80 % of it. Default: ask by the "
+        "measured speed, and as a worker accept 40 % of that.",
     ),
     click.option(
         "--private-for",
@@ -45,7 +46,7 @@ shared_options = combine_options(
         default=150,
         show_default=True,
         help="Size of the model cache, beyond which the least recently used models are evicted. "
-        "It also limits a swarm's files.",
+        "It also limits a swarm's files and kept states.",
     ),
     click.option(
         "--num-devices",

@@ -83,14 +83,14 @@ def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[s
         raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
     context.print_note("Reading the checkpoint and the data ...")
     from sentinel_market.cli import tuning
-    from sentinel_market.train.tune import read_checkpoint
+    from sentinel_market.train.tune import lacks_optimizer_state, read_checkpoint
 
-    if run.local and not job.isdecimal():
+    if run.local and not job.isdecimal() and not lacks_optimizer_state(job, best=best):
         tuning.continue_run(context, read_checkpoint(job, context.settings, best=best), changes, run=run)
         return
     from sentinel_market.cli import posting
 
-    earlier = posting.find_checkpoint(context, job, key=run.key, best=best)
+    earlier = posting.find_checkpoint(context, job, key=run.key, best=best, download=run.local and not run.plan_only)
     if run.local:
         tuning.continue_run(context, earlier, changes, run=run)
     else:

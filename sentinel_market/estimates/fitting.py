@@ -58,6 +58,11 @@ def expected_workload(workload: W) -> W:
     return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
 
 
+def keeps_most_layers(spec: TrainSpec, plan: MemoryPlan) -> bool:
+    """Return whether an estimate leaves out activation checkpointing. It counts either all layers or none."""
+    return plan.kept_layers * spec.parallelism.stages > spec.model.num_layers / 2
+
+
 def find_streaming(
     spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
 ) -> Streaming | None:

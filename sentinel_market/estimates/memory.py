@@ -33,6 +33,7 @@ from sentinel_market.engine.models.architecture import (
 )
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.layout import (
+    ALIGNMENT,
     embedding_and_head_names,
     flat_size,
     get_layer_indices,
@@ -93,9 +94,9 @@ _STEP_COPIES: Final = 8
 # While the head computes, the device holds this many tensors of its size: the weights, the gradient so far, a
 # microbatch's gradient, and the copies in 16 bits or the partial sums from which that gradient is made.
 _HEAD_COPIES: Final = 4
-# While a layer computes, the device holds this many tensors of its size: two layers with their moments, the gradient
-# so far, and a microbatch's gradient.
-_LAYER_COPIES: Final = {"muon": 6, "adamw": 8}
+# While a layer computes, the device holds this many tensors of its size: two layers in fp32 with their optimizer
+# state, the gradient so far, and a microbatch's gradient. Only an update's first step prefetches a layer in fp32.
+_LAYER_COPIES: Final = {"muon": 6, "adamw": 7}
 # Without adapters and a reference model, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
 _OFFLOADED_STATE_COPIES: Final = 4
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
@@ -294,9 +295,9 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
 
 def offloaded_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
-    # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
+    # The forward pass reads the weights' codes. The backward pass reads them with their moments, and writes all back.
     layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    return _vector_bytes(spec, 0) + 2 * (_local_state_bytes(spec) + layer_inputs)
+    return _CODE_BYTES * flat_size(spec.model, 0, 1) + 2 * (_local_state_bytes(spec) + layer_inputs)
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
@@ -334,7 +335,10 @@ def decoded_update_bytes(spec: TrainSpec) -> int:
 def merge_bytes(spec: TrainSpec) -> int:
     """Return the size of the updates that a local run holds for a merge: each replica's, and two merged ones."""
     spec = spec.as_replicas()
-    return (spec.parallelism.replicas + 2) * decoded_update_bytes(spec) if spec.num_merges else 0
+    if not spec.num_merges:
+        return 0
+    merged_bytes = sum(vector_sizes(spec)) * spec.training.merged_bits // 32
+    return spec.parallelism.replicas * decoded_update_bytes(spec) + 2 * merged_bytes
 
 
 def generation_bytes(model: ModelSection, *, rows: int, precision: Precision, device_type: str) -> int:
@@ -390,9 +394,9 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         activations += 2 * _layer_bytes(spec, precision)  # Two layers are counted in full for the recomputation.
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.has_local_steps:
-        moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
+        workspace += _local_state_bytes(spec) + _stepping_bytes(spec)
         # A tied embedding keeps its outputs and their gradients until the step.
-        workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)
+        workspace += _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if spec.training.uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
@@ -437,20 +441,26 @@ def _logit_bytes(spec: TrainSpec) -> int:
 
 
 def _local_state_bytes(spec: TrainSpec) -> int:
-    """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
-    parameters = get_parameter_specs(spec.model, 0, 1)
+    """Return the size of the weights and the moments of local steps, in the formats of `optim.state`."""
     uses_muon = spec.training.optimizer == "muon"
-    num_elements = 0
-    for parameter in parameters:
-        num_moments = 1 if uses_muon and parameter.is_hidden_matrix else 2
-        num_elements += parameter.size * (1 + num_moments)
-    return _FLOAT_BYTES * num_elements
+    total = 0
+    for parameter in get_parameter_specs(spec.model, 0, 1):
+        size = parameter.padded_size
+        scales = _FLOAT_BYTES * size // ALIGNMENT
+        moments = size + scales if uses_muon and parameter.is_hidden_matrix else 2 * _CODE_BYTES * size
+        total += _CODE_BYTES * size + scales + moments
+    return total
+
+
+def largest_chunk_size(spec: TrainSpec) -> int:
+    """Return the most weights that the optimizer of local steps handles at a time: a matrix, or a part of a table."""
+    sizes = (item.size for item in get_parameter_specs(spec.model, 0, 1) if item.is_hidden_matrix)
+    return max(TABLE_CHUNK, *sizes)
 
 
 def _stepping_bytes(spec: TrainSpec) -> int:
-    """Return the temporaries of the optimizer of local steps, which updates one matrix or one chunk at a time."""
-    sizes = (item.size for item in get_parameter_specs(spec.model, 0, 1) if item.is_hidden_matrix)
-    return _FLOAT_BYTES * _STEP_COPIES * max(TABLE_CHUNK, *sizes)
+    """Return the temporaries of the optimizer of local steps."""
+    return _FLOAT_BYTES * _STEP_COPIES * largest_chunk_size(spec)
 
 
 def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) -> int:

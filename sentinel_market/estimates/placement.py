@@ -15,7 +15,7 @@ from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan
 from sentinel_market.utils.errors import InsufficientMemoryError
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import describe_shortage
 
 
@@ -28,7 +28,7 @@ def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_
     plan = choose_memory_plan(plans, host_bytes=free + memory.PROGRAM_BYTES, device_bytes=device_bytes)
     needed = plan.host_bytes - memory.PROGRAM_BYTES
     if needed > free:
-        raise InsufficientMemoryError(describe_shortage("free memory", needed, free))
+        raise InsufficientMemoryError(add_wsl_hint(describe_shortage("free memory", needed, free)))
     if plan.device_bytes > device_bytes:
         raise InsufficientMemoryError(describe_shortage(f"free memory on {device}", plan.device_bytes, device_bytes))
     return plan

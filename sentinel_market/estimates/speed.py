@@ -9,7 +9,7 @@ import tempfile
 import timeit
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import torch
 
@@ -34,9 +34,26 @@ from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.utils.isolation import run_isolated
 
 T = TypeVar("T")
-# These are the width of the timed model, and the sequences and the tokens of its microbatch.
-_SIZES_ON_CPU: Final = (512, 2, 128)
-_SIZES_ON_GPU: Final = (2048, 4, 1024)
+
+
+class _Sizes(NamedTuple):
+    """The shape of the timed model and of its microbatch."""
+
+    width: int
+    mlp_width: int
+    heads: int
+    kv_heads: int
+    layers: int
+    sequences: int
+    length: int
+
+
+_SIZES_ON_CPU: Final = _Sizes(width=512, mlp_width=1536, heads=8, kv_heads=8, layers=2, sequences=2, length=128)
+_SIZES_ON_GPU: Final = _Sizes(width=4096, mlp_width=14_336, heads=32, kv_heads=8, layers=1, sequences=1, length=2048)
+"""One layer of Llama-3.1-8B. A narrow layer spends more of its time outside the products, so it would list too little.
+
+`lab.bench.roofline --listing` compares the result with the speed of the whole model.
+"""
 _REPEATS: Final = 3
 _GRAPH_TEST_TOKENS: Final = 4
 _CPU_SLOWDOWN_IN_16_BITS: Final = 10
@@ -119,17 +136,18 @@ def measure_disk_speed() -> int:
 
 
 def choose_timed_model(device: str) -> tuple[dict[str, Any], int, int]:
-    """Return the `config.json` of a small Llama, and the sequences and the tokens of a batch that fills the device."""
-    width, num_sequences, length = _SIZES_ON_CPU if is_cpu(device) else _SIZES_ON_GPU
+    """Return the `config.json` of a short Llama, and the sequences and the tokens of a batch that fills the device."""
+    sizes = _SIZES_ON_CPU if is_cpu(device) else _SIZES_ON_GPU
     settings = {
         "model_type": "llama",
-        "hidden_size": width,
-        "intermediate_size": 3 * width,
-        "num_hidden_layers": 2,
-        "num_attention_heads": width // 64,
+        "hidden_size": sizes.width,
+        "intermediate_size": sizes.mlp_width,
+        "num_hidden_layers": sizes.layers,
+        "num_attention_heads": sizes.heads,
+        "num_key_value_heads": sizes.kv_heads,
         "vocab_size": 1024,
     }
-    return settings, num_sequences, length
+    return settings, sizes.sequences, sizes.length
 
 
 def _measure_flops(device: str, precision: Precision) -> int:

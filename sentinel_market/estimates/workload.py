@@ -27,7 +27,7 @@ from sentinel_market.estimates.hardware import Hardware
 COPY_SPEED: Final = 10**10
 """The bytes per second between the host and a GPU, in both directions together. No machine measures or lists it."""
 
-_TABLE_COPY_BYTES: Final = 56
+_TABLE_COPY_BYTES: Final = 28
 """A streamed local step copies this many bytes for each weight of the embedding, while no layer computes: the embedding
 and the head each come in once for the passes, and then come in and go out with two moments."""
 _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
@@ -55,9 +55,9 @@ _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests, as measured on one CPU core. More cores are faster, but no machine lists them."""
 _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU: Final = 40_000
 """The optimizer on a GPU takes as long as this many bf16 FLOPs. That is calculated from its kernels."""
-_INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
-_INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
-"""The cost of a local step's AdamW in FLOPs. It moves about 170 bytes per parameter, at about 80 FLOPs per byte."""
+_INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 2e-8
+_INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 26_000
+"""The cost of a local step's AdamW in FLOPs. It moves about 320 bytes per parameter, at about 80 FLOPs per byte."""
 _MUON_FLOPS: Final = 25
 """Muon needs 20 to 30 FLOPs, times a matrix's elements, times its shorter side. A square matrix needs the most."""
 _MUON_LAUNCH_PASSES: Final = 4
@@ -283,6 +283,10 @@ class Workload:
         # The adapters of a layer's experts are stacked, so their matrices are not thin.
         has_thin_matrices = model.is_lora and "experts" not in model.target_modules
         shorter_side = model.lora_rank if has_thin_matrices else model.dim
+        expert_width = model.settings.get("moe_intermediate_size")
+        if not model.is_lora and type(expert_width) is int and expert_width > 0:
+            # Experts hold most weights, and each has its gate and up projections in one matrix.
+            shorter_side = min(shorter_side, 2 * expert_width)
         flops = _MUON_FLOPS * model.num_layers * model.layer_trained * shorter_side
         return max(flops / self.flops(machine), _MUON_LAUNCH_PASSES * self.launch_seconds(machine))
 

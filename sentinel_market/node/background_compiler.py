@@ -1,6 +1,7 @@
 """Compile the portable kernels while a worker or a verifier is idle.
 
-Until the compiled kernels have passed the self-test, jobs use eager kernels, which give the same bits.
+Until the compiled kernels have passed the self-test, jobs use eager kernels, which give the same bits. A GPU has
+usually compiled them before it was measured, so this mainly serves CPUs.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ no signature has to be trusted.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile, tee
 from pathlib import Path
@@ -23,12 +23,15 @@ from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.outbox import read_blob
+from sentinel_market.protocol.costs.storage import count_catch_up_updates
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.market import NO_CHECKPOINT, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
 from sentinel_market.protocol.rounds import count_paid_steps
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
+
+log = logging.getLogger(__name__)
 
 
 class BlobMissingError(CoordinatorUnavailableError):
@@ -43,7 +46,7 @@ class Route:
         base: The digest of the stage's blob to start from, or None for the initial state, which follows from the seed.
         base_steps: The steps of the job that are in that state.
         updates: The updates to apply, oldest first. Each has its blob's digest, and the job's steps that it covers.
-        target: The digest that the result must have, or None if there is nothing to apply.
+        target: The digest that the result must have, or None if the result is the base.
     """
 
     base: str | None
@@ -54,11 +57,15 @@ class Route:
 
 @dataclass
 class CachedState:
-    """A stage of a recorded checkpoint that is in memory, if there is one, with the checkpoint's steps and digest."""
+    """A stage of a recorded checkpoint that is in memory, if there is one, with the checkpoint's steps.
+
+    Attributes:
+        is_from_disk: Whether the state is read-only, and has not been checked against the job's model.
+    """
 
     state: Checkpoint | None = None
     steps: int = 0
-    checkpoint: str | None = None
+    is_from_disk: bool = False
 
 
 @dataclass(frozen=True)
@@ -73,6 +80,9 @@ class CheckpointSource:
 
     Attributes:
         wait: If given, it is called before a failed download is retried, and may raise to give up.
+        on_base: It is called when a rebuild does not start from a cached state, with the file of its base (None for
+            the initial state) and that state's steps.
+        on_step: It is called after each update, with the state and its steps. Only the last state is checked, later.
     """
 
     coordinator: CoordinatorClient
@@ -80,6 +90,8 @@ class CheckpointSource:
     spec: JobSpec
     directory: Path | None = None
     wait: Callable[[CoordinatorUnavailableError], None] | None = None
+    on_base: Callable[[Blob | None, int], None] = lambda _blob, _steps: None
+    on_step: Callable[[Checkpoint, int], None] = lambda _state, _steps: None
 
     def rebuild(
         self,
@@ -100,12 +112,9 @@ class CheckpointSource:
         records, same_records, recent_records = tee(records, 3)
         cached = cached or CachedState()
         follow = partial(self._follow_route, model, cached=cached, after_step=after_step)
-        if cached.state is not None:
-            # The updates may be deleted, or the chain may have undone a record.
-            with suppress(BlobMissingError, MalformedError):
-                route = self._find_route_from(cached, model.stage, recent_records)
-                if route is not None:
-                    return follow(route, state=cached.state)
+        state = self.advance(model, recent_records, cached=cached, after_step=after_step)
+        if state is not None:
+            return state
         try:
             return follow(self.find_route(model.stage, records))
         except BlobMissingError:
@@ -115,16 +124,50 @@ class CheckpointSource:
                 raise
         return follow(route)
 
-    def _load_base(self, model: StageLayout, digest: str | None) -> Checkpoint:
-        local_steps = self.spec.training.local_steps
-        if digest is None:
-            return Checkpoint.initial(model, self.spec.seed, local_steps=local_steps)
-        state = Checkpoint.from_bytes(self._read(digest, checkpoint_file_bytes(model.size)), size=model.size)
+    def advance(
+        self,
+        model: StageLayout,
+        records: Iterable[RoundRecord],
+        *,
+        cached: CachedState,
+        after_step: Callable[[], None] = lambda: None,
+    ) -> Checkpoint | None:
+        """Like `rebuild`, but only from the cached state. Return None if that fails, or would download more."""
+        if cached.state is None:
+            return None
+        records, same_records = tee(records)
+        try:
+            route = self._find_route_from(cached, model.stage, records)
+            if route is None or self._is_checkpoint_smaller(route, model.stage, same_records):
+                return None
+            if cached.is_from_disk:
+                cached.state = self._prepare(model, cached.state)
+            return self._follow_route(model, route, cached=cached, after_step=after_step, state=cached.state)
+        except BlobMissingError:
+            return None
+        except MalformedError:  # The state is damaged, or has steps that no record has kept.
+            log.warning("This machine's state does not lead to the recorded checkpoint, so that is fetched again.")
+            cached.state = None
+            return None
+
+    def _is_checkpoint_smaller(self, route: Route, stage: int, records: Iterable[RoundRecord]) -> bool:
+        """Return whether the newest stored checkpoint and the updates since are smaller than a route's updates."""
+        excess = len(route.updates) - count_catch_up_updates(self.spec)
+        return excess > 0 and excess > len(self.find_route(stage, records).updates)
+
+    def _load_base(self, model: StageLayout, route: Route) -> Checkpoint:
+        blob = None if route.base is None else self._read(route.base, checkpoint_file_bytes(model.size))
+        self.on_base(blob, route.base_steps)
+        if blob is None:
+            return Checkpoint.initial(model, self.spec.seed, local_steps=self.spec.training.local_steps)
+        return self._prepare(model, Checkpoint.from_bytes(blob, size=model.size))
+
+    def _prepare(self, model: StageLayout, state: Checkpoint) -> Checkpoint:
+        """Return a state from a file, ready for the job's optimizer. Raises MalformedError."""
         # A nonzero weight in the padding would show in an honest pseudo-gradient, which breaks a validity rule.
         # Nonzero momentum in the padding would create such a weight.
         for spec in model.specs:
-            padding = slice(spec.offset + spec.size, spec.stop)
-            if state.weights[padding].any() or state.first_moment[padding].any():
+            if state.weights[spec.padding].any() or state.first_moment[spec.padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
         if self.spec.training.has_local_steps:
             return state
@@ -144,7 +187,8 @@ class CheckpointSource:
         in_place = not config.has_local_steps  # Otherwise the state stays on the disk, and outlives a failed step.
         if in_place or state is None:
             cached.state = None
-        state = state or self._load_base(model, route.base)
+        cached.is_from_disk = False
+        state = state or self._load_base(model, route)
         is_merged = self.spec.round_kind.merges_updates
         for digest, steps in route.updates:
             max_bytes = max_update_bytes(model, merged_config(config) if is_merged else config)
@@ -159,6 +203,7 @@ class CheckpointSource:
                 )
             except NonFiniteError as error:
                 raise MalformedError(f"the recorded step {steps.stop} cannot be applied: {error}") from None
+            self.on_step(state, steps.stop)
             after_step()
         if route.target is not None and state.digest() != route.target:
             raise MalformedError("the recorded checkpoint does not follow from the recorded updates")
@@ -181,16 +226,22 @@ class CheckpointSource:
         return self._make_route(stage, passed, base=base, base_steps=base_steps)
 
     def _find_route_from(self, cached: CachedState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
-        """Plan the rebuild from a cached state, or return None if no recorded round starts at its step count."""
-        passed = []
+        """Plan the rebuild from a cached state, or return None if the records cannot confirm it."""
+        passed: list[RoundRecord] = []
         for record in records:
+            if record.total_steps < cached.steps:
+                return None
             passed.append(record)
-            start = self._find_steps(record).start
-            if start == cached.steps:
-                return self._make_route(stage, passed, base=None, base_steps=start)
-            if start < cached.steps:
+            if self._find_steps(record).start <= cached.steps:
                 break
-        return None
+        if not passed or passed[0].total_steps == cached.steps:
+            is_recorded = passed and passed[0].checkpoint != NO_CHECKPOINT
+            checkpoint = passed[0].checkpoint if is_recorded else self.spec.start.checkpoint
+            return Route(base=None, target=self._read_stage_digest(checkpoint, stage)) if checkpoint else None
+        route = self._make_route(stage, passed, base=None, base_steps=cached.steps)
+        # A single replica's state may be from the middle of a round.
+        updates = [(digest, steps) for digest, steps in route.updates if steps.start >= cached.steps]
+        return replace(route, updates=updates)
 
     def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:
         """Return the route through the updates of these records, which come newest first."""

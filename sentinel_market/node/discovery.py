@@ -90,6 +90,7 @@ class ListingHeartbeat(BackgroundLoop):
             name=self.policy.name,
             machine=machine,
             hourly_price=self.policy.hourly_price,
+            has_default_price=self.policy.has_default_price,
             max_stake=self._max_stake(),
             private_submitters=self.policy.private_submitters,
             is_busy=self._is_busy,

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Collection
 
 from sentinel_market.network.chain.vault import Account
+from sentinel_market.network.transport.partial import sweep_downloads
 from sentinel_market.node.participant import Participant
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import TransactionRejectedError
@@ -36,7 +37,8 @@ def collect_money(participant: Participant) -> Account:
 
 
 def remove_old_files(participant: Participant, keep: Collection[str]) -> None:
-    """Delete the folders of all jobs, except those with an id in `keep`."""
+    """Delete the folders of all jobs, except those with an id in `keep`, and the downloads that have expired."""
+    sweep_downloads()
     for folder in participant.directory.glob("*/"):
         if folder.name not in keep:
             shutil.rmtree(folder, ignore_errors=True)

@@ -10,6 +10,7 @@ import logging
 import threading
 import time
 from contextlib import AbstractContextManager, suppress
+from functools import cache
 from typing import Final
 
 import torch
@@ -31,6 +32,7 @@ from sentinel_market.estimates.speed import (
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.job_process import list_classes, native_class
+from sentinel_market.node.kept_states import KeptStates
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
 from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
@@ -38,7 +40,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import cache_folder, lock_file, write_atomically
 from sentinel_market.utils.memory import free_memory
-from sentinel_market.utils.text import format_count
+from sentinel_market.utils.text import format_count, format_speed
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,8 @@ _UPLOAD_SECONDS: Final = 2.0
 _MIN_UPLINK: Final = 1000  # The unit is bit/s.
 _REMEMBERED_SECONDS: Final = 24 * 3600
 """Speeds are measured again after this time, because other programs may have slowed down the benchmarks."""
+_EAGER_SLOWDOWN: Final = 4
+"""On a GPU, eager portable kernels take about this many times as long as compiled ones. See `lab.bench.roofline`."""
 
 
 def measure_machine(
@@ -71,11 +75,12 @@ def measure_machine(
     last = None
     with suppress(OSError, MalformedError):
         last = Machine.from_bytes(path.read_bytes())
-    disk_bytes = min(usable_disk_bytes(), max_disk_bytes)
+    kept_bytes = KeptStates(participant.directory).count_bytes()  # A job reuses or evicts them.
+    disk_bytes = min(usable_disk_bytes() + kept_bytes, max_disk_bytes)
     if last is not None and _has_work(participant) and native_class(devices) in last.classes:
         return last.model_copy(update={"disk_bytes": disk_bytes})
 
-    hardware = measure_devices(devices, participant.stopping)
+    hardware = measure_for_listing(devices, participant.stopping)
     if reuse and last is not None and last.device == hardware.device:
         speeds = {"fp32_flops": last.fp32_flops, "half_flops": last.half_flops, "disk_speed": last.disk_speed}
         if hardware.portable_flops:  # This speed rises once the kernels are compiled.
@@ -93,6 +98,33 @@ def measure_machine(
     )
     write_atomically(path, machine.to_bytes())
     return machine
+
+
+def measure_for_listing(devices: Devices, stopping: threading.Event | None = None) -> Hardware:
+    """Return `measure_devices` with the kernels that jobs will use. It raises the errors of `run_self_test`.
+
+    A GPU first compiles its portable kernels, which takes minutes, once. Otherwise it would list a fraction of its
+    speed, and a job would interrupt the compiler. A CPU gains less, so it compiles later, while it is idle.
+    """
+    if is_cpu(devices.name) or devices.count > 1:
+        return measure_devices(devices, stopping)
+    implementation = run_self_test(devices.name, stopping, compiles=True).implementation
+    hardware = measure_devices(devices, stopping)
+    if implementation is not None and not implementation.compiled:
+        _warn_of_eager_kernels(devices.name, hardware.portable_flops)
+    return hardware
+
+
+@cache  # `join` measures twice, and should warn once.
+def _warn_of_eager_kernels(device: str, flops: int) -> None:
+    log.warning(
+        "Without compiled kernels, this GPU lists only %s in the portable class, so few of those jobs pay enough. "
+        "Compiled kernels should earn about %d times as much. They need gcc and Python's headers, and "
+        "TORCH_COMPILE_DISABLE must be unset. Then run `sentinel doctor --device %s`, and restart this program.",
+        format_speed(flops),
+        _EAGER_SLOWDOWN,
+        device,
+    )
 
 
 def measure_devices(devices: Devices, stopping: threading.Event | None = None) -> Hardware:

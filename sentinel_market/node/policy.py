@@ -18,7 +18,9 @@ from sentinel_market.engine.models.architecture import normalize_architecture
 from sentinel_market.engine.models.base_model import with_config
 from sentinel_market.engine.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.engine.models.store import is_public_model
+from sentinel_market.network.transport.partial import sweep_downloads
 from sentinel_market.node.hours import WorkingHours
+from sentinel_market.protocol.costs.rates import lowest_hourly_price
 from sentinel_market.protocol.costs.storage import temporary_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
@@ -52,11 +54,12 @@ class JobPolicy:
     Attributes:
         machine: This machine's measured speed and memory. Without it, the program takes any pay, and does not
             advertise itself at the coordinator.
-        hourly_price: The minimum pay for an hour of work.
-        has_default_price: Whether the owner has set no price. A worker that slows down then asks for less.
+        hourly_price: The pay that it asks for an hour of work.
+        has_default_price: Whether the owner has set no price. A worker then accepts less than it asks, and asks for
+            less if it slows down.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files.
+        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files with the kept states.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
         name: The name in the listing.
@@ -78,6 +81,11 @@ class JobPolicy:
         if self.machine is not None and limit is not None:
             speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}
             object.__setattr__(self, "machine", self.machine.model_copy(update=speeds))
+
+    @property
+    def min_hourly_pay(self) -> int:
+        """The least pay for an hour that a worker accepts."""
+        return lowest_hourly_price(self.hourly_price, is_default=self.has_default_price)
 
     def for_models(self, submitter: str) -> ModelPolicy:
         """Return the `ModelPolicy` for this submitter's jobs."""
@@ -134,18 +142,22 @@ class JobPolicy:
         self.require_class(chosen.compute_class)
         return chosen
 
-    def require_disk(self, spec: JobSpec, needed: int, directory: Path) -> None:
+    def require_disk(self, spec: JobSpec, needed: int, directory: Path, *, present: int = 0) -> None:
         """Raise JobUnavailableError unless a job's files fit into the program's directory and the cache folder.
 
         Args:
             needed: The bytes of all files, with the temporary files of local steps.
+            present: The bytes of those temporary files that exist already, as a worker's kept state.
         """
         temporary = temporary_disk_bytes(spec)
         # The cache folder is usually on the same disk, so it must have room for both kinds of file.
-        cache_bytes = needed if temporary else 0
+        cache_bytes = needed - present if temporary else 0
         for folder, size in ((cache_folder(), cache_bytes), (directory, needed - temporary)):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             free = shutil.disk_usage(folder).free
+            if free < size <= free + sweep_downloads():  # Unfinished downloads must not keep a job out.
+                sweep_downloads(max_age=0)
+                free = shutil.disk_usage(folder).free
             if size > free:
                 raise JobUnavailableError(describe_shortage("free disk", size, free))
         if spec.is_swarm and needed > self.max_disk_bytes:

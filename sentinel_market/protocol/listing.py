@@ -92,7 +92,8 @@ class Listing(JsonModel):
 
     Attributes:
         name: A display name, or "". Names are not unique, so show the address beside one.
-        hourly_price: The minimum pay for an hour of its work.
+        hourly_price: The pay that it asks for an hour of its work.
+        has_default_price: Whether its owner has set no price. A worker then accepts down to 40 % of what it asks.
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
         is_busy: Whether it has no room for another job now.
@@ -104,6 +105,7 @@ class Listing(JsonModel):
     name: Annotated[str, Field(pattern=_NAME_PATTERN), AfterValidator(check_name)] = ""
     machine: Machine
     hourly_price: _Amount
+    has_default_price: bool = False
     max_stake: _Amount = 0
     private_submitters: Annotated[tuple[_Submitter, ...], Field(max_length=MAX_PRIVATE_SUBMITTERS)] = ()
     is_busy: bool = False

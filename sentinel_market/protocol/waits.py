@@ -22,7 +22,7 @@ from sentinel_market.protocol.status import Awaited, SeenStatus, State
 from sentinel_market.utils.text import format_count, short_address
 
 CONTACT_PERIODS_TO_LEAVE: Final = 3
-"""Workers leave a job when too few of its verifiers have been in contact for this many contact periods."""
+"""The part of `patience_seconds` that does not depend on the job, in contact periods."""
 MAX_IDLE_RECORDS: Final = 4
 """This many records in a row without a step still count as progress. Replacing a worker takes two."""
 MAX_RECORD_TIMES: Final = 50
@@ -124,6 +124,7 @@ def explain_wait(
                 statuses,
                 contact_seconds=contact_seconds,
                 step_seconds=step_seconds,
+                round_seconds=spec.rounds.seconds,
                 min_replicas=spec.min_replicas,
             )
         ]
@@ -141,13 +142,20 @@ def explain_wait(
 
 
 def describe_wait(
-    job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int, step_seconds: float = 0.0, min_replicas: int = 1
+    job: Job,
+    statuses: Sequence[SeenStatus],
+    *,
+    contact_seconds: int,
+    step_seconds: float = 0.0,
+    round_seconds: int = 0,
+    min_replicas: int = 1,
 ) -> str | None:
     """Return a status line for a waiting job, or None if the job is training or has ended.
 
     Args:
         contact_seconds: The network's contact period.
         step_seconds: The line names a worker that is in contact only after a wait of this length.
+        round_seconds: The job's stated time for a round.
         min_replicas: See `JobSpec.min_replicas`.
     """
     if job.has_ended:
@@ -163,7 +171,7 @@ def describe_wait(
     is_staffed = min(workers_by_stage(job)) >= min_replicas
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
-        return _describe_absence(job, verifiers, serving, contact_seconds)
+        return _describe_absence(job, verifiers, serving, patience=patience_seconds(round_seconds, contact_seconds))
     if awaits_submitter(job, statuses, contact_seconds):
         return (
             f"Waiting for the submitter's data or rewards. Keep `sentinel job watch {job.number}` running on the "
@@ -230,6 +238,11 @@ def verifier_silence(job: Job, statuses: Iterable[SeenStatus]) -> int:
     return sorted(ages)[job.terms.threshold - 1]
 
 
+def patience_seconds(round_seconds: int, contact_seconds: int) -> int:
+    """Return the `verifier_silence` after which workers leave: time to finish their update, and one more round."""
+    return 2 * round_seconds + CONTACT_PERIODS_TO_LEAVE * contact_seconds
+
+
 def awaits_submitter(
     job: Job, statuses: Iterable[SeenStatus], contact_seconds: int, states: Sequence[State] = ("starved", "suspended")
 ) -> bool:
@@ -278,7 +291,7 @@ def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_sec
 
 
 def _describe_absence(
-    job: Job, verifiers: dict[str, SeenStatus], serving: dict[str, SeenStatus], contact_seconds: int
+    job: Job, verifiers: dict[str, SeenStatus], serving: dict[str, SeenStatus], *, patience: int
 ) -> str:
     sentences = []
     for account in job.terms.verifiers:
@@ -293,8 +306,7 @@ def _describe_absence(
         else:
             seconds = job.time - job.accepted_at if seen is None else seen.age
             sentences.append(f"Verifier {short_address(account)} has been out of contact {_for(seconds)}.")
-    limit = _within(CONTACT_PERIODS_TO_LEAVE * contact_seconds)
-    leaving = f"workers leave {limit}" if job.holders else "no worker takes the job"
+    leaving = f"workers leave {_within(patience)}" if job.holders else "no worker takes the job"
     outlook = f"No step is recorded meanwhile, and {leaving}. Training resumes once enough verifiers are back."
     return " ".join([*sentences, outlook])
 

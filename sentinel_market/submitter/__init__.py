@@ -3,7 +3,7 @@
 1. `Client.quote` plans and prices a job with its `Options`, and returns a `Quote` (package `quoting`).
 2. `Client.post` pays for it, uploads its data (`transfers`), waits for its acceptance, and returns a `JobHandle`.
 3. `JobHandle.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
-4. `JobHandle.result` downloads the model (`pull`), and adds a `receipt` that `verify` checks.
+4. `JobHandle.result` downloads the model (`pull`, `download`), and adds a `receipt` that `verify` checks.
 
 With the option `crowdfund`, `Client.open_pool` comes before `post`. It returns a `PoolHandle`, with which backers pay
 (`backing`, `tokenizer`). A client and its handles share one `connection`.

@@ -32,15 +32,18 @@ from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.job_handle import UNKNOWN_TEMPLATE, JobHandle
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.pool_handle import PoolHandle
+from sentinel_market.submitter.pull import add_optimizer_state, make_lost_state_error
 from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.quoting.verifiers import order_by_load
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.keywords import require_model_name
-from sentinel_market.train.planning.continuation import read_earlier_run
+from sentinel_market.train.output.blobs import has_optimizer_state
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.planning.continuation import find_start_folder, read_earlier_run
 from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
@@ -197,7 +200,7 @@ class Client:
         return quote
 
     def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
-        """Read the checkpoint of a result folder. This needs no network.
+        """Read the checkpoint of a result folder. A missing optimizer state is first downloaded into it.
 
         Args:
             folder: A folder that `JobHandle.result` wrote.
@@ -207,11 +210,14 @@ class Client:
             The input of `quote_continuation`.
 
         Raises:
-            ConfigError: The folder is damaged.
+            ConfigError: The folder is damaged, or neither it nor the network has the optimizer state.
         """
         folder = expand_path(folder)
-        earlier = read_earlier_run(folder, self._store, best=best)
+        start = find_start_folder(folder, best=best)
         receipt = read_receipt(folder)
+        if receipt and not has_optimizer_state(start, read_record(start)):
+            self._add_optimizer_state(start, receipt)
+        earlier = read_earlier_run(folder, self._store, best=best)
         if receipt is None:  # A local run has written the folder.
             return EarlierJob(**vars(earlier))
         if receipt.spec.train_spec != earlier.spec:
@@ -378,6 +384,13 @@ class Client:
         """Return a sentence for each job that `post` has closed, and whose remaining budget is still in escrow."""
         job_ids = sorted(self._connection.awaiting_refund)
         return [describe_refund(self.chain.market.get_job(job_id)) for job_id in job_ids]
+
+    def _add_optimizer_state(self, folder: Path, receipt: Receipt) -> None:
+        is_known = self.chain.market.find_job_id(receipt.job_number) == receipt.job_id
+        # The coordinator deletes a job's file together with its last checkpoint.
+        if not is_known or self.coordinator.get_job_file(self.chain.market.get_job(receipt.job_id)) is None:
+            raise make_lost_state_error(folder)
+        add_optimizer_state(self.job(receipt.job_number).history(), folder)
 
     def _read_market(self) -> MarketState:
         """Return the network's limits and prices, its verifiers, and who is online."""

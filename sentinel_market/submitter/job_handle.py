@@ -23,6 +23,7 @@ from sentinel_market.submitter import transfers
 from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.cost import Cost, read_cost
+from sentinel_market.submitter.download import download_checkpoint
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import (
     JobProgress,
@@ -36,7 +37,7 @@ from sentinel_market.submitter.progress import (
     is_settlement_overdue,
     read_progress,
 )
-from sentinel_market.submitter.pull import download_checkpoint, pull_result
+from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.output.curve import CurvePoint, read_curves
@@ -162,6 +163,7 @@ class JobHandle:
         folder: str | Path,
         *,
         merge: bool = False,
+        optimizer: bool = False,
         record: int | None = None,
         base: Path | None = None,
         chat: bool = False,
@@ -172,8 +174,10 @@ class JobHandle:
         Before the last settlement, the result warns that it is not settled yet. Write it again for the verdict.
 
         Args:
-            folder: A new or empty folder.
+            folder: A new or empty folder, or the one in which the same call was interrupted.
             merge: Write the full model instead of an adapter.
+            optimizer: Also download the optimizer state, which only further training needs. It can be added to an
+                earlier result of this job.
             record: Take the checkpoint of the round record with this number, counted from 1.
             base: A copy of the base model, if that is a folder which has moved or is on another machine.
             chat: Whether the data were chats. The machine that posted the job knows that already.
@@ -197,6 +201,7 @@ class JobHandle:
             expand_path(folder),
             source=source,
             merge=merge,
+            optimizer=optimizer,
             record=record,
             chat_template=chat_template,
             rollouts=self._store.rollouts_folder(history.job.id),
@@ -247,13 +252,16 @@ class JobHandle:
         """Return what the chain has paid for the job so far, split into workers, verifiers, gas and fees."""
         return read_cost(self.history())
 
-    def fetch_checkpoint(self) -> EarlierJob:
+    def fetch_checkpoint(self, *, download: bool = False) -> EarlierJob:
         """Find the job's newest checkpoint. The job may be of an earlier protocol.
 
         If the job is damaged, or at most half of its steps were released, its best checkpoint is taken instead.
 
         A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
         The new job avoids this job's absent verifiers. Posting the new job closes this one, if this one is yours.
+
+        Args:
+            download: Download the checkpoint in any case, to continue on this machine.
 
         Returns:
             The input of `Client.quote_continuation`.
@@ -267,7 +275,7 @@ class JobHandle:
         job = history.job
         source = self._read_source(history)
         require_unchanged_base(spec.model, source)
-        start, blobs = transfers.fetch_start(history)
+        start, blobs = transfers.fetch_start(history, download=download)
         data = self._store.read(spec.data.digest)
         if not data:
             with show_transfer(self._connection.coordinator, "Downloading the data", spec.data.size):
@@ -293,10 +301,10 @@ class JobHandle:
         )
 
     def download_start(self) -> Iterator[Blob]:
-        """Yield the checkpoint from which the job starts, if any: the blob of each stage, and then the manifest."""
+        """Yield the checkpoint from which the job starts, if any: the weights of each stage, and then the manifest."""
         history = self.history()
         if history.spec.start.checkpoint:
-            yield from download_checkpoint(history, 0)
+            yield from download_checkpoint(history, 0, optimizer=False)
 
     def answering_folder(self) -> Path | None:
         """Return the folder with which any machine can answer a GRPO job that was posted here, or else None."""

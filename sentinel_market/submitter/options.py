@@ -105,7 +105,7 @@ class Options(TrainOptions):
     )
     price: Amount | None = option(
         None,
-        "Pay of a worker for a step. Default: at least 1.25 times what the cheapest suitable workers ask.",
+        "Pay of a worker for a step. Default: what suitable workers ask, times 1.25 unless the job is mixed.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -207,6 +207,8 @@ class Options(TrainOptions):
             )
         if self.bits == 32:
             raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
+        if self.bits == 1 and self.replicas == 1:
+            raise ConfigError("--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2")
         if self.optimizer == "muon" and self.replicas == 1:
             raise ConfigError("on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local")
         if self.reply_seconds and self.objective != "grpo":

@@ -24,9 +24,9 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.verdict import Verdict
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence, verifier_statuses
 from sentinel_market.submitter.books import Books
+from sentinel_market.submitter.download import download_completions
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.utils.errors import MalformedError, RecoverableError

@@ -1,51 +1,50 @@
-"""Downloads a job's checkpoint, and writes a result folder with the model, its loss curve and a receipt."""
+"""Writes a job's result folder, with the model, its loss curve and a receipt."""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator
-from contextlib import suppress
+import shlex
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from safetensors import SafetensorError
-from torch import Tensor
 
-from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.engine.config.spec import ComputeClass
-from sentinel_market.engine.models.architecture import require_valid_architecture
-from sentinel_market.engine.models.base_model import require_base_model
-from sentinel_market.engine.models.layout import get_parameter_specs
-from sentinel_market.engine.steps.inputs import training_config
-from sentinel_market.engine.steps.payloads import decode_completions, max_update_bytes
-from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.engine.values.completions import Completions
-from sentinel_market.network.transport.progress import show_transfer
-from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.node.catch_up import BlobMissingError
+from sentinel_market.node.outbox import store_blob
+from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
 from sentinel_market.submitter.cost import read_cost
+from sentinel_market.submitter.download import CheckpointDownload
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import Receipt, list_signers
+from sentinel_market.submitter.receipt import Receipt, list_signers, read_receipt
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.output.blobs import write_blob
+from sentinel_market.train.output.blobs import BLOBS_FOLDER, has_optimizer_state, read_weights, write_blob
 from sentinel_market.train.output.folder import (
     atomic_folder,
     prepare_base,
     require_empty_folder,
+    require_writable,
     staging_folder,
     write_result,
 )
-from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
+from sentinel_market.train.output.record import (
+    BEST_FOLDER,
+    CHECKPOINT_PREFIX,
+    RECORD_FILE,
+    RunRecord,
+    RunSources,
+    read_record,
+)
 from sentinel_market.train.output.rollouts import copy_rollouts
-from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, SentinelError
 from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.text import format_duration
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +55,7 @@ def pull_result(
     *,
     source: RunSources,
     merge: bool = False,
+    optimizer: bool = False,
     record: int | None = None,
     chat_template: str = "",
     rollouts: Path | None = None,
@@ -64,9 +64,10 @@ def pull_result(
 
     Args:
         history: The job's history. The caller must have refreshed it.
-        folder: A new or empty folder.
+        folder: A new or empty folder, or a result of this job that lacks its optimizer state or saved checkpoints.
         source: The submitter's names for the model and the data.
         merge: Write the full model in place of an adapter.
+        optimizer: Also download the optimizer state, which only further training needs.
         record: The number of the record whose checkpoint is written. By default the newest is written, and then
             each checkpoint of `save_steps` in a subfolder.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
@@ -77,8 +78,11 @@ def pull_result(
         CoordinatorUnavailableError: The coordinator is away, or lacks a blob.
         MalformedError: A recorded checkpoint does not fit the job.
     """
-    require_empty_folder(folder)
-    number = _record_number(history, record)
+    require_writable(folder)
+    earlier_number = _find_incomplete_result(history, folder, record=record, merge=merge, optimizer=optimizer)
+    if earlier_number is None:
+        require_empty_folder(folder)
+    number = earlier_number or _record_number(history, record)
     source, base_folder = prepare_base(history.spec, source, merge=merge)
     lacks_template = source.chat and not source.saved_template
     if chat_template or lacks_template:
@@ -86,27 +90,141 @@ def pull_result(
         tokenizer.chat_template = read_template_option(chat_template, tokenizer) or tokenizer.chat_template
         source = replace(source, saved_template=make_saved_template(tokenizer, []))
 
-    receipt = _make_receipt(history, number)
-    run = _make_run_record(history, receipt, source)
-    if record is None and history.verdict.distrusts_model:
-        best = history.find_best_round()
-        run = run.model_copy(update={"continues_from_best": best is None or best.record.checkpoint != run.checkpoint})
+    download = CheckpointDownload(history, optimizer=optimizer)
+    if earlier_number is None:
+        receipt = _make_receipt(history, number)
+        run = _make_run_record(history, receipt, source)
+        run = run.model_copy(update={"merged": merge and run.model.is_lora})
+        if record is None and history.verdict.distrusts_model:
+            best = history.find_best_round()
+            is_best = best is not None and best.record.checkpoint == run.checkpoint
+            run = run.model_copy(update={"continues_from_best": not is_best})
+        with download:
+            _write_with_best(
+                history, folder, run, receipt=receipt, download=download, base_folder=base_folder, rollouts=rollouts
+            )
+    elif optimizer:
+        for subfolder in filter(Path.exists, (folder / BEST_FOLDER, *_list_saved(history, folder, number).values())):
+            try:
+                add_optimizer_state(history, subfolder)
+            except ConfigError as error:  # The coordinator may still have the other checkpoints.
+                log.warning("%s.", error)
+        add_optimizer_state(history, folder)
+
+    # The result is complete by now, so a full disk or a broken connection cannot take it away.
+    for saved, target in _list_saved(history, folder, number).items():
+        if record is None and not target.exists():
+            try:
+                with download:
+                    blobs = download.fetch(saved)
+                    _write_subfolder(history, target, saved, blobs=blobs, source=source, base_folder=base_folder)
+            except (SentinelError, OSError, SafetensorError) as error:
+                log.warning("%s is left out (%s). `job pull --record %d` gets it.", target, error, saved)
+    return read_record(folder)
+
+
+def add_optimizer_state(history: JobHistory, folder: Path) -> None:
+    """Add the optimizer state to a result that has only its weights. The folder's other files stay as they are.
+
+    Raises:
+        ConfigError: The folder is damaged, read-only or of another job, or the coordinator has deleted the checkpoint.
+        CoordinatorUnavailableError: The coordinator is away.
+    """
+    run = read_record(folder)
+    if has_optimizer_state(folder, run):
+        return
+    checkpoints = [record.checkpoint for record in history.records]
+    if run.checkpoint not in checkpoints:
+        raise ConfigError(f"{folder} is no result of job {history.job.number}; `sentinel model verify` says why")
+    require_writable(folder / BLOBS_FOLDER)
+    with CheckpointDownload(history, optimizer=True) as download:
+        try:
+            *stages, _ = download.fetch(checkpoints.index(run.checkpoint) + 1, read_weights(folder, run))
+        except BlobMissingError:
+            raise make_lost_state_error(folder) from None
+        for blob in stages:
+            store_blob(folder / BLOBS_FOLDER, blob)  # An untrusted folder may have a link in the blob's place.
+
+
+def make_lost_state_error(folder: Path) -> ConfigError:
+    """Return the error for a result whose optimizer state cannot be downloaded."""
+    return ConfigError(
+        f"{folder} has only the weights, and this network does not have their optimizer state; continue from the "
+        "job's number on its network, or start a new run with this folder as the model or as --adapter"
+    )
+
+
+def describe_optimizer_state(folder: Path, job_number: int, record: int | None = None) -> list[str]:
+    """Return a paragraph that tells how to keep a result's optimizer state, unless the result has it."""
+    if has_optimizer_state(folder, read_record(folder)):
+        return []
+    options = "--optimizer" if record is None else f"--record {record} --optimizer"
+    return [
+        "Only the weights were downloaded. `sentinel job continue` fetches the optimizer state, which the coordinator "
+        f"deletes {format_duration(KEEP_RESULT_SECONDS)} after the job's end, or when a newer checkpoint replaces it. "
+        f"To keep it, run `sentinel job pull {job_number} {shlex.quote(str(folder))} {options}`."
+    ]
+
+
+def _find_incomplete_result(
+    history: JobHistory, folder: Path, *, record: int | None, merge: bool, optimizer: bool
+) -> int | None:
+    """Return the record's number if the folder has the requested result already, but lacks some of its parts."""
+    receipt = read_receipt(folder) if (folder / RECORD_FILE).is_file() else None
+    if receipt is None or receipt.job_id != history.job.id:
+        return None
+    run = read_record(folder)
+    number = len(receipt.records)
+    if record not in (None, number) or (merge and run.model.is_lora and not run.merged):
+        return None
+    saved = _list_saved(history, folder, number).values()
+    results = filter(Path.exists, (folder, folder / BEST_FOLDER, *saved))
+    lacks_optimizer = optimizer and not all(has_optimizer_state(result, read_record(result)) for result in results)
+    lacks_saved = record is None and number == _record_number(history, None) and not all(map(Path.exists, saved))
+    return number if lacks_optimizer or lacks_saved else None
+
+
+def _list_saved(history: JobHistory, folder: Path, last: int) -> dict[int, Path]:
+    """Return the subfolder of each checkpoint of `save_steps` up to a record, by the number of its own record."""
+    folders = {}
+    for round_ in history.rounds:
+        if round_.number <= last and is_saved(history.spec, round_.record):
+            steps = history.spec.start.steps + round_.record.total_steps
+            folders[round_.number] = folder / f"{CHECKPOINT_PREFIX}{steps}"
+    return folders
+
+
+def _write_with_best(
+    history: JobHistory,
+    folder: Path,
+    run: RunRecord,
+    *,
+    receipt: Receipt,
+    download: CheckpointDownload,
+    base_folder: Path,
+    rollouts: Path | None,
+) -> None:
+    """Write a record's checkpoint, and the best one in a subfolder."""
+    number = len(receipt.records)
+    # The downloads come first, so that a process that is killed during them leaves the folder empty.
+    blobs = download.fetch(number)
+    best = _find_best_record(history, run)
+    try:
+        best_blobs = download.fetch(best) if best else []
+    except BlobMissingError:
+        log.warning("The folder %s is left out, because the coordinator does not have its checkpoint.", BEST_FOLDER)
+        best_blobs = []
+
     with staging_folder(folder) as staging:
-        _save_checkpoint(history, staging, number)
-        best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
-        run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.is_lora})
+        if best and best_blobs:
+            target = staging / BEST_FOLDER
+            _write_subfolder(history, target, best, blobs=best_blobs, source=run.source, base_folder=base_folder)
+            run = run.model_copy(update={"best_steps": history.records[best - 1].total_steps})
+        for blob in blobs:
+            write_blob(staging, blob)
         receipt.write(staging)
         copy_rollouts(rollouts, staging)
         write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
-    # The result is complete by now, so a full disk or a broken connection cannot take it away.
-    for round_ in history.rounds:
-        if record is None and is_saved(history.spec, round_.record):
-            target = folder / f"{CHECKPOINT_PREFIX}{history.spec.start.steps + round_.record.total_steps}"
-            try:
-                _write_subfolder(history, target, round_.number, source=source, base_folder=base_folder)
-            except (SentinelError, OSError, SafetensorError) as error:
-                log.warning("%s is left out (%s). `job pull --record %d` gets it.", target, error, round_.number)
-    return read_record(folder)
 
 
 def _record_number(history: JobHistory, record: int | None) -> int:
@@ -202,10 +320,9 @@ def _describe_classes(history: JobHistory, receipt: Receipt) -> str:
     return str(next(iter(taken), spec.compute_class))
 
 
-def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_folder: Path) -> int | None:
-    """Write the checkpoint with the best validation result, and return its steps.
+def _find_best_record(history: JobHistory, last: RunRecord) -> int | None:
+    """Return the number of the record with the best validation result, unless that is the first or the last checkpoint.
 
-    Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it.
     The last checkpoint must also have an evaluation to compare with, except in a job that has ended early.
     If the last checkpoint is not to be trusted, `JobHistory.find_best_round` decides alone.
     """
@@ -213,7 +330,7 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
         round_ = history.find_best_round()
         if round_ is None or round_.record.total_steps >= last.steps:
             return None
-        return _write_subfolder(history, folder, round_.number, source=last.source, base_folder=base_folder)
+        return round_.number
     has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
     is_last_evaluated = any(point.checkpoint == last.checkpoint for point in last.validation)
     is_comparable = has_ended_early or is_last_evaluated
@@ -222,90 +339,17 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
         return None
     if best.steps == 0 or best.checkpoint == last.checkpoint:
         return None
-    number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
-    return _write_subfolder(history, folder, number, source=last.source, base_folder=base_folder)
+    return [record.checkpoint for record in history.records].index(best.checkpoint) + 1
 
 
 def _write_subfolder(
-    history: JobHistory, folder: Path, number: int, *, source: RunSources, base_folder: Path
-) -> int | None:
-    """Write a record's checkpoint as a result of its own. Return its steps, or None if the coordinator lacks it."""
+    history: JobHistory, folder: Path, number: int, *, blobs: Sequence[Blob], source: RunSources, base_folder: Path
+) -> None:
+    """Write a record's checkpoint as a result of its own."""
     receipt = _make_receipt(history, number)
     run = _make_run_record(history, receipt, source)
-    with suppress(BlobMissingError), atomic_folder(folder) as unfinished:
-        _save_checkpoint(history, unfinished, number)
+    with atomic_folder(folder) as unfinished:
+        for blob in blobs:
+            write_blob(unfinished, blob)
         receipt.write(unfinished)
         write_result(unfinished, run, history.metrics_until(number), base_folder=base_folder)
-        return run.steps
-    log.warning("The folder %s is left out, because the coordinator does not have its checkpoint.", folder.name)
-    return None
-
-
-def download_checkpoint(history: JobHistory, record: int) -> Iterator[Blob]:
-    """Yield the blob of each stage of a record's checkpoint, and then its manifest.
-
-    A checkpoint that was not uploaded is rebuilt from an earlier one and the updates since.
-
-    Args:
-        record: The record's number. With 0, it is the checkpoint from which the job starts.
-
-    Raises:
-        CoordinatorUnavailableError: The coordinator is away, or lacks a blob.
-        MalformedError: The records do not fit the job.
-    """
-    spec = history.spec
-    num_stages = history.spec.parallelism.stages
-    require_valid_architecture(spec.model)
-    source = CheckpointSource(history.coordinator, history.job.id, spec)
-    checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
-    # After a swarm's first step, its manifests also name the merged updates. Any job can start from such a manifest.
-    is_start = record == 0
-    has_trained = not is_start and any(history.records[record - 1].cursors)
-    has_updates = is_start or (spec.round_kind.merges_updates and has_trained)
-    digests = []
-    try:
-        updates = source.read_manifest(checkpoint).updates if has_updates else ()
-        for stage in range(num_stages):
-            with show_transfer(history.coordinator, f"Downloading the checkpoint of stage {stage}"):
-                blob = source.rebuild(_Layout(spec, stage), reversed(history.records[:record])).to_bytes()
-            digests.append(digest_blob(blob))
-            yield blob
-    except BlobMissingError:
-        raise _missing(history, f"the checkpoint of record {record}") from None
-    yield CheckpointManifest(stages=tuple(digests), updates=updates).to_bytes()
-
-
-def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:
-    """Return the completions of a step, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
-    require_valid_architecture(history.spec.model)
-    layout = _Layout(history.spec, 0)
-    config = training_config(history.spec)
-    blob = history.coordinator.get_blob(history.job.id, update.blob, max_bytes=max_update_bytes(layout, config))
-    if blob is None:
-        raise _missing(history, "an update")
-    return decode_completions(blob, layout, config)
-
-
-class _Layout(StageLayout):
-    """A stage without its model. Its initial state needs the base model only if some of its weights train."""
-
-    def __init__(self, spec: JobSpec, stage: int) -> None:
-        num_stages = spec.parallelism.stages
-        super().__init__(spec.model, stage, num_stages, get_parameter_specs(spec.model, stage, num_stages))
-
-    def initial_weights(self, seed: int) -> Tensor:
-        if self.section.method == "full" or self.section.trainable_tokens:
-            require_base_model(self.section, self.stage, self.num_stages)
-        return super().initial_weights(seed)
-
-
-def _save_checkpoint(history: JobHistory, folder: Path, record: int) -> None:
-    for blob in download_checkpoint(history, record):
-        write_blob(folder, blob)
-
-
-def _missing(history: JobHistory, name: str) -> BlobMissingError:
-    way_out = "try again while the job's verifiers run, because they upload what they still have"
-    if not history.spec.rounds.keep_history:
-        way_out += ", but earlier checkpoints and updates are kept only in a job with --keep-history"
-    return BlobMissingError(f"the coordinator does not have {name} of job {history.job.number}; {way_out}")

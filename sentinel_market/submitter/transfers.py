@@ -17,13 +17,13 @@ from sentinel_market.engine.corpus.shards import ShardError, has_local_shards, o
 from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.network.transport.progress import show_transfer
+from sentinel_market.network.transport.progress import BlobCounter, show_transfer
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.protocol.costs.storage import checkpoint_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
+from sentinel_market.submitter.download import download_checkpoint
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
@@ -81,6 +81,7 @@ class ShardUpload:
     def __init__(self, spec: JobSpec, data: bytes) -> None:
         self.is_complete = False
         self._pending: deque[str] = deque()
+        self._counter = BlobCounter("", 0)
         self._spec = spec
         self._corpus = read_corpus(spec, data)
         self._fetch = open_local_shards(self._corpus)
@@ -102,6 +103,7 @@ class ShardUpload:
             lowest_cursor = 0 if record is None else min(record.cursors, default=0)
             first = list_shards(self._spec, self._corpus, range(1))  # New swarm workers are tested on batch 0.
             self._pending = deque(first + list_remaining_shards(self._spec, self._corpus, lowest_cursor))
+            self._counter = BlobCounter("Uploading the shards", len(self._pending))
         deadline = time.monotonic() + seconds
         while self._pending:
             digest = self._pending[0]
@@ -111,21 +113,25 @@ class ShardUpload:
                     raise ShardError(digest, "is damaged on this machine; to rewrite it, repeat `tune` and answer no")
                 coordinator.put_blob(job.id, shard)
             self._last_uploaded = self._pending.popleft()
+            self._counter.advance()
             if time.monotonic() >= deadline:
                 break
         self.is_complete = not self._pending
 
 
-def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
+def fetch_start(history: JobHistory, *, download: bool = False) -> tuple[StartSection, tuple[Blob, ...]]:
     """Choose the checkpoint from which another job continues: the newest, or the best if the verdict demands that.
 
     Verifiers store only some checkpoints at the coordinator. If the newest checkpoint is not stored, it is rebuilt here
     from the updates. The newest stored checkpoint is used instead in two cases: the rebuilt checkpoint would be too
     large to upload, or the job is of an earlier protocol and has a stored checkpoint.
 
+    Args:
+        download: Also download a stored checkpoint, for a run on this machine.
+
     Returns:
-        The `start` section of the new job file, and the blobs of a rebuilt checkpoint with the manifest last. A stored
-        checkpoint is not downloaded. After a job without a recorded step, the new job starts where that job did.
+        The `start` section of the new job file, and the blobs of a rebuilt checkpoint with the manifest last. After a
+        job without a recorded step, the new job starts where that job did.
     """
     spec = history.spec
     job = history.job
@@ -139,7 +145,7 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
     stored = next((record for record in trained if source.is_stored(record.checkpoint)), None)
     if trained and stored is not trained[0]:
         fits = spec.data.size + checkpoint_bytes(spec) <= history.coordinator.get_caps().max_unaccepted_job_bytes
-        if fits and (spec.version == PROTOCOL_VERSION or stored is None):
+        if (fits or download) and (spec.version == PROTOCOL_VERSION or stored is None):
             with suppress(MalformedError):  # With other numerics, the updates may not give the recorded checkpoint.
                 blobs = tuple(download_checkpoint(history, number))
                 return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
@@ -151,12 +157,13 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
             stored.total_steps if stored else 0,
         )
     if stored:
-        return spec.checkpoint_after(stored.cursors, stored.checkpoint), ()
+        blobs = tuple(download_checkpoint(history, history.records.index(stored) + 1)) if download else ()
+        return spec.checkpoint_after(stored.cursors, stored.checkpoint), blobs
     if not spec.start.checkpoint:
         return spec.start, ()
     # The coordinator can copy only from an accepted job, because closing any other job deletes its blobs.
     coordinator_can_copy = job.is_accepted and source.is_stored(spec.start.checkpoint)
-    if coordinator_can_copy:
+    if coordinator_can_copy and not download:
         return spec.start, ()
     return spec.start, tuple(download_checkpoint(history, 0))
 
@@ -169,7 +176,7 @@ def fetch_adapter(history: JobHistory) -> Adapter:
         raise ConfigError(f"job {job.number} trains all weights, and has no adapter; pass its result as the model")
     if not job.recorded_steps or not history.checkpoint_records:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
-    *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
+    *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1], optimizer=False)
     warnings = history.describe_unaudited()
     if history.verdict.distrusts_model or history.verdict.state == "settling":
         warnings.append(history.describe_verdict())

@@ -19,6 +19,7 @@ from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError, NoSuccessError
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.pool_handle import PoolHandle
+from sentinel_market.submitter.pull import describe_optimizer_state
 from sentinel_market.submitter.quoting.quote import Quote
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
@@ -108,6 +109,8 @@ def train_on_network(
                         with suppress(RecoverableError):
                             curves.report(job.read_curves())
             job.result(folder, merge=merge)
+            for paragraph in describe_optimizer_state(folder, job.number):
+                terminal.print_paragraph(paragraph)
         except KeyboardInterrupt:
             if quote.spec.training.sampling:
                 terminal.print(f"\nJob {job.number} trains only while you follow it.")

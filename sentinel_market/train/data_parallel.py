@@ -50,6 +50,7 @@ log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.001
 _ADVICE: Final = "run the same command again to resume"
+_NCCL_ADVICE: Final = f"direct copies between GPUs hang on some boards, so set NCCL_P2P_DISABLE=1, and {_ADVICE}"
 _AFTER_EPISODES: Final = ("score", "finish")
 """After one of these calls, a peer has no episode that waits for an answer."""
 
@@ -237,12 +238,14 @@ class _Group:
             check: Called while the transfer lasts. NCCL does not notice that a process has died.
 
         Raises:
-            ProcessFailedError: The transfer has failed.
+            ProcessFailedError: The transfer has failed, or has timed out.
         """
         group = self._group
         device = self._device
         gradients: list[StageGradients] = []
         transfers = []
+        # This comes just before the group's own timeout, after which NCCL may report an aborted transfer as complete.
+        deadline = time.monotonic() + START_SECONDS
         try:
             for rank in range(group.size()):
                 if rank == group.rank():
@@ -254,11 +257,14 @@ class _Group:
             for transfer in transfers:
                 while not transfer.is_completed():
                     check()
+                    if time.monotonic() >= deadline:
+                        raise TimeoutError(f"no answer within {START_SECONDS:.0f} s")
                     time.sleep(_POLL_SECONDS)
                 transfer.wait()
-        except RuntimeError as error:
+        except (RuntimeError, TimeoutError) as error:
             reason = first_line(error)[:200]
-            raise ProcessFailedError(f"the devices cannot exchange their updates ({reason}); {_ADVICE}") from None
+            advice = _ADVICE if is_cpu(device) else _NCCL_ADVICE
+            raise ProcessFailedError(f"the devices cannot exchange their updates ({reason}); {advice}") from None
         return gradients
 
 

@@ -257,6 +257,8 @@ class LocalRun:
         """Restore the progress of an interrupted run, if any. Return the blobs of the checkpoint to start from."""
         state = read_own_state(self._folder, plan)
         if state is None or not (state.steps and state.checkpoint):
+            if plan.spec.start.checkpoint and not plan.start_blobs:
+                raise ConfigError("the starting checkpoint is not on this machine; continue from its result folder")
             shutil.rmtree(self._folder.rollouts, ignore_errors=True)  # A run that saved no step may have left some.
             export_trained(plan.source.earlier_data, self._folder.trained_rows)
             # This keeps the planner's choices, even if the run is killed before its first checkpoint.

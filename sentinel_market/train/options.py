@@ -373,7 +373,8 @@ class TrainOptions(spec.Hyperparameters):
     )
     bits: spec.GradientBits | None = option(
         None,
-        "Bit width of the quantized gradient; 32 only in a local run. Default: 8, or less on a slow uplink.",
+        "Bit width of the quantized gradient; 1 only with local steps, and 32 only in a local run. Default: 8, or less "
+        "on a slow uplink.",
         group=COMPUTE,
     )
     activation_bits: ActivationBits | None = option(

@@ -23,12 +23,18 @@ from sentinel_market.train.evaluation.trackers import CurveReporter, require_tra
 from sentinel_market.train.keywords import keyword_errors, require_model_name
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.options import TrainOptions
+from sentinel_market.train.output.blobs import has_optimizer_state
 from sentinel_market.train.output.curve import read_curves
 from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.output.state import RunFolder
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
+from sentinel_market.train.planning.continuation import (
+    EarlierRun,
+    find_start_folder,
+    prepare_continuation,
+    read_earlier_run,
+)
 from sentinel_market.train.planning.local import LocalPlan, local_devices
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
@@ -133,6 +139,12 @@ def plan_run(
     local_devices(options)  # A wrong device is reported before the first download.
     run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir), dry_run=dry_run)
     return plan_or_resume(run, out)
+
+
+def lacks_optimizer_state(folder: str | Path, *, best: bool) -> bool:
+    """Return whether a result can be continued only after a download from its job. Raises ConfigError."""
+    start = find_start_folder(expand_path(require_model_name(folder)), best=best)
+    return not has_optimizer_state(start, read_record(start))
 
 
 def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> EarlierRun:

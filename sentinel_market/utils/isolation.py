@@ -31,7 +31,7 @@ from sentinel_market.utils.errors import ProcessFailedError, SentinelError, Stop
 from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.fork_server import ForkedServer, ForkServer
 from sentinel_market.utils.mapped import find_file, map_file
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.role_packages import prefer_role_packages, prefers_role_packages
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
@@ -48,7 +48,7 @@ START_SECONDS: Final = 600.0
 """The time limit for starting a child, and for any call that is short on a healthy machine."""
 _POLL_SECONDS: Final = 0.2
 _EXIT_SECONDS: Final = 5.0
-_CRASHED: Final = "its process has crashed, or was killed"
+_CRASHED: Final = add_wsl_hint("its process has crashed, or was killed")  # A lack of RAM is the usual cause.
 _PART_HEADER: Final = struct.Struct("qq")
 """The size of a message's part, and its offset in a file whose descriptor follows.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import platform
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -38,6 +39,18 @@ def free_memory() -> int:
             elif "memory" in controllers.split(","):
                 free = min(free, *_list_free_bytes(CGROUP / controllers, path, _V1_NAMES))
     return free
+
+
+def is_wsl() -> bool:
+    """Return whether this is the Windows Subsystem for Linux."""
+    return "microsoft" in platform.release().lower()
+
+
+def add_wsl_hint(shortage: str) -> str:
+    """Return a message about this machine's lack of RAM. By default, WSL gets only half of a PC's RAM."""
+    if not is_wsl():
+        return shortage
+    return f"{shortage} (for more RAM in WSL, raise `memory` in .wslconfig, and run `wsl --shutdown`)"
 
 
 def _list_free_bytes(mount: Path, path: str, names: tuple[str, str, str]) -> list[int]:

@@ -41,7 +41,7 @@ GAIN_OFFSETS: Final = {
 }
 """The families that have a checksum, each with the number that its RMSNorm adds to its weight to get the gain.
 
-The identity fails with LayerNorm, with a norm after a block, and with the frozen routers of a mixture of experts.
+The identity fails with LayerNorm, and with a norm after a block. Its terms do not cover routers and experts.
 """
 
 _EMBEDDING: Final = "model.embed_tokens.weight"

@@ -27,7 +27,7 @@ from sentinel_market.utils.errors import MalformedError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 
 MAX_NORM_FACTOR = 2.0
-"""Quantization never doubles an element, so an honest gradient's norm is at most this times the clipping bound."""
+"""With 2 or more bits no element doubles, so an honest gradient's norm is at most this times the clipping bound."""
 
 
 class BrokenRuleError(SentinelError):
@@ -82,6 +82,8 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
     # After local steps, the update is a pseudo-gradient, to which gradient clipping does not apply.
     if claim.batch.local_steps is None and gradient.norm > limit:
         return f"the gradient has the norm {gradient.norm:.3g}, and at most {limit:.3g} is possible"
+    if gradient.bits == 1:  # A sign cannot be zero, so the merge clears the padding.
+        return None
     # In the flat vector, each parameter is padded to whole quantization blocks.
     for spec in model.specs:
         padding = spec.padded_size - spec.size

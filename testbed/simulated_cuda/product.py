@@ -60,6 +60,11 @@ def _skip_host_copies(module: ModuleType) -> None:
     )
 
 
+def _shrink_timed_model(module: ModuleType) -> None:
+    small = module._Sizes(width=256, mlp_width=768, heads=4, kv_heads=4, layers=2, sequences=2, length=64)
+    _set_constants(module, _SIZES_ON_GPU=small)
+
+
 def _refuse_audits_like_a_mac(module: ModuleType) -> None:
     _set_constants(module._Cuda, is_auditable=property(lambda _self: state.gpu.has_fp64))
 
@@ -77,7 +82,7 @@ PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
     "sentinel_market.engine.compute.device": _refuse_audits_like_a_mac,
     "sentinel_market.engine.stages.copier": _skip_host_copies,
     "sentinel_market.estimates.memory": _place_optimizer_like_a_mac,
-    "sentinel_market.estimates.speed": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
+    "sentinel_market.estimates.speed": _shrink_timed_model,
     "sentinel_market.engine.conformance.self_test": partial(
         _replace_without_values, check_optimizer=lambda _device: None
     ),

@@ -76,6 +76,7 @@ class SimulatedJob(ScriptedJob):
         self.was_closed = False
         self._snapshot: JobSnapshot | None = None
         self._cached = [CachedState() for _ in range(plan.stages)]
+        self._cached_checkpoint = ""
         model = small_llama(
             dim=16,
             num_layers=plan.stages,
@@ -137,13 +138,12 @@ class SimulatedJob(ScriptedJob):
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state. To save time, all workers share one copy."""
         job = self.on_chain
-        checkpoint = self.records[-1].checkpoint
         source = CheckpointSource(MemoryCoordinator(self.storage, ""), self.id, self.spec)
         for stage, cached in zip(self._stages, self._cached, strict=True):
-            if cached.checkpoint != checkpoint:
+            if self._cached_checkpoint != self.records[-1].checkpoint:
                 cached.state = source.rebuild(stage, self.chain.iter_records(job), cached=cached)
                 cached.steps = job.recorded_steps
-                cached.checkpoint = checkpoint
+        self._cached_checkpoint = self.records[-1].checkpoint
         return [cached.state for cached in self._cached]
 
     def compute_step(self, replica: ReplicaPlan, lies: Mapping[int, Lie], local_steps: int) -> list[Signed[Any]]:

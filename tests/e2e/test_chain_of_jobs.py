@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from sentinel_market.submitter import Client
-from sentinel_market.submitter.pull import download_checkpoint
+from sentinel_market.submitter.download import download_checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors

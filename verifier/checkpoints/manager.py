@@ -105,16 +105,21 @@ class CheckpointManager:
 
     def save(self, states: Iterable[Checkpoint]) -> bytes:
         """Write a checkpoint to the disk, and return its manifest."""
-        return self.write_manifest([self.write_blob(*state.to_parts()) for state in states])
+        stages = []
+        weights = []
+        for state in states:
+            stages.append(self.write_blob(*state.to_parts()))
+            weights.append(state.digest_weights())
+        return self.write_manifest(stages, weights)
 
     def load_stage(self, snapshot: JobSnapshot, model: Stage) -> Checkpoint:
         """Return one stage's state at the newest record. Raises the errors of `load`."""
         records = self._session.participant.chain.market.iter_records(snapshot.job)
         return self._source.rebuild(model, records, after_step=self._require_running)
 
-    def write_manifest(self, stages: Sequence[str], updates: Sequence[str] = ()) -> bytes:
-        """Write and return a manifest that names these digests of states and of merged updates."""
-        manifest = CheckpointManifest(stages=tuple(stages), updates=tuple(updates)).to_bytes()
+    def write_manifest(self, stages: Sequence[str], weights: Sequence[str], updates: Sequence[str] = ()) -> bytes:
+        """Write and return a manifest that names these digests of states, of their weights and of merged updates."""
+        manifest = CheckpointManifest(stages=tuple(stages), updates=tuple(updates), weights=tuple(weights)).to_bytes()
         self.write_blob(manifest)
         return manifest
 
@@ -160,16 +165,22 @@ class CheckpointManager:
         """
         plan = snapshot.plan
         stages = []
+        weights = []
         for model in self._stages:
             state = self.load_stage(snapshot, model)
             stages.append(self.write_blob(*state.to_parts()))
+            weights.append(state.digest_weights())
             yield state
             del state
-        # Keep the merged updates that the manifest names, or the manifest's digest would change. A starting
-        # checkpoint from a swarm has such updates too.
         named = plan.checkpoint if plan.recorded_steps else self._session.spec.start.checkpoint
-        updates = self._source.read_manifest(named).updates if named else ()
-        self.newest = self.write_manifest(stages, updates)
+        if not named:
+            self.newest = self.write_manifest(stages, weights)
+            return
+        manifest = self._source.read_manifest(named)
+        if manifest.weights not in ((), tuple(weights)):  # A record must not vouch for a submitter's false digest.
+            raise MalformedError("the checkpoint's manifest names other weights than its stages have")
+        # The manifest must keep its digest. A starting checkpoint may name merged updates, or no weights.
+        self.newest = self.write_manifest(stages, manifest.weights, manifest.updates)
 
     def keep_only(self, checkpoints: Collection[str | None]) -> None:
         """Delete all checkpoints from the disk, except these and any that are being uploaded."""

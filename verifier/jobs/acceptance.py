@@ -42,7 +42,7 @@ from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import describe_shortage, format_duration, format_gigabytes
 from verifier.jobs.capacity import Resources
 
@@ -174,7 +174,8 @@ def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) ->
     """Return the job's data, after checking that the coordinator also has the job's starting checkpoint."""
     limit = free_memory() // _DATA_COPIES
     if spec.data.size > limit:
-        raise ConfigError(f"its data has {format_gigabytes(spec.data.size)}, and {format_gigabytes(limit)} fit here")
+        shortage = f"its data has {format_gigabytes(spec.data.size)}, and {format_gigabytes(limit)} fit here"
+        raise ConfigError(add_wsl_hint(shortage))
     digest = spec.start.checkpoint
     if digest:
         manifest = coordinator.get_blob(job.id, digest, max_bytes=MAX_INDEX_BYTES)
@@ -253,7 +254,7 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
 def require_fair_terms(
     spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, start_seconds: float, gas_price: int
 ) -> None:
-    """Raise ConfigError if serving the job would be a loss, or if workers could stall the job for too long."""
+    """Raise ConfigError if the job pays clearly less than this verifier asks, or workers could stall it for long."""
     num_verifiers = len(terms.verifiers)
     price = fees.min_verifier_price(
         spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds
@@ -261,10 +262,11 @@ def require_fair_terms(
     start_fee = fees.min_start_fee(
         spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds
     )
-    for name, offered, least in (
+    for name, offered, estimate in (
         ("price of a step for a verifier", terms.verifier_price, price),
         ("start fee", terms.start_fee, start_fee),
     ):
+        least = fees.divide_up(estimate * rates.VERIFIER_ACCEPTED_PERCENT, 100)
         if offered < least:
             raise ConfigError(f"its {name} is {show_amount(offered)}, and must be at least {show_amount(least)}")
     timeout = spec.rounds.timeout_seconds
@@ -274,11 +276,9 @@ def require_fair_terms(
 
 def require_room(demand: Resources, capacity: Resources, *, backlog_seconds: float, seconds_left: int) -> None:
     """Raise ConfigError if a job can never fit this machine, or would still be queued at its deadline."""
-    for name, needed, limit in (
-        ("memory", demand.host_bytes, capacity.host_bytes),
-        ("GPU memory", demand.gpu_bytes, capacity.gpu_bytes),
-    ):
-        if needed > limit:
-            raise ConfigError(describe_shortage(name, needed, limit))
+    if demand.host_bytes > capacity.host_bytes:
+        raise ConfigError(add_wsl_hint(describe_shortage("memory", demand.host_bytes, capacity.host_bytes)))
+    if demand.gpu_bytes > capacity.gpu_bytes:
+        raise ConfigError(describe_shortage("GPU memory", demand.gpu_bytes, capacity.gpu_bytes))
     if backlog_seconds > seconds_left:
         raise ConfigError(f"other jobs need {format_duration(backlog_seconds)} here, which is beyond its deadline")

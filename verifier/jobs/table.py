@@ -22,7 +22,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal
 
-from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.job_process import require_working_devices
@@ -346,7 +345,7 @@ class JobTable:
             process = start_job_process(participant, job, spec, self._policy)
             with process, JobSession(participant, job.id, spec) as session, ThreadPoolExecutor(1, "replay") as thread:
                 data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-                fetch_shard = partial(fetch_spooled, session, max_bytes=shard_bytes(spec.model.seq_len))
+                fetch_shard = partial(fetch_spooled, session, max_bytes=spec.data.shard_bytes)
                 corpus = read_corpus(spec, data, fetch_shard)
                 # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())

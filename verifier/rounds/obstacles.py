@@ -78,7 +78,7 @@ class StorageCheck:
         return data is not None
 
     def _store_probe(self) -> None:
-        """Upload zeros of an update's size. The blob's digest never changes, so the job is charged only once."""
+        """Upload the first part of a blob of an update's size. The part never changes, so it is charged only once."""
         session = self._context.session
         size = max(max_update_bytes(model, training_config(session.spec)) for model in self._context.stages)
-        self._participant.coordinator.put_blob(session.job_id, bytes(size))
+        self._participant.coordinator.probe_upload(session.job_id, size)

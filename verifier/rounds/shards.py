@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, MissingShardError, ShardError
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.protocol.market import Job
@@ -114,7 +113,7 @@ class ShardCheck:
         session = self._context.session
         if session.spec.round_kind.holds_pay:
             # The corpus may have had the shard in memory, but a sample needs it on the disk.
-            spooled = fetch_spooled(session, digest, max_bytes=shard_bytes(session.spec.model.seq_len))
+            spooled = fetch_spooled(session, digest, max_bytes=session.spec.data.shard_bytes)
             if spooled is None:
                 raise MissingShardError(digest)
         self._checked.add(digest)

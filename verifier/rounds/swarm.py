@@ -281,6 +281,7 @@ class SwarmRound(Round["SwarmTracker"]):
         # Only the loss check of local steps needs the device, for which a running replay is set aside.
         device = self._context.checker.device if config.has_local_steps else nullcontext()
         state_digests = []
+        weight_digests = []
         update_digests = []
         left_out = []
         for model in self._context.stages:
@@ -296,11 +297,12 @@ class SwarmRound(Round["SwarmTracker"]):
                     start_rows=start_rows,
                 )
             state_digests.append(checkpoints.write_blob(*merge.state.to_parts()))
+            weight_digests.append(merge.state.digest_weights())
             blob = encode_merged(merge.update, clears_momentum=merge.clears_momentum)
             update_digests.append(checkpoints.write_blob(blob))
             left_out += [paid[index].replica for index in merge.left_out]
             del merge, blob  # Only one stage is in memory at a time.
-        manifest = checkpoints.write_manifest(state_digests, update_digests)
+        manifest = checkpoints.write_manifest(state_digests, weight_digests, update_digests)
         # No worker trains from the final weights, so only a trial step can show divergence before the job completes.
         if steps.stop == self._session.spec.training.steps and self.can_compute:
             paid[0].run_trial_step(checkpoints.read_weights(digest_blob(manifest)))

@@ -12,12 +12,21 @@ from pydantic import TypeAdapter, ValidationError
 
 from sentinel_market.cli.membership.roles import RoleOptions
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.costs.rates import REFERENCE_FLOPS, usual_hourly_price
+from sentinel_market.protocol.costs.rates import (
+    ACCEPTED_PERCENT,
+    REFERENCE_FLOPS,
+    VERIFIER_ACCEPTED_PERCENT,
+    usual_hourly_price,
+)
+from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings
+
+_PRETRAINING_TRAFFIC: Final = {"worker": "10 to 40 GB of traffic", "verifier": "100 to 1,000 GB of traffic"}
+"""Both directions together, rounded from `lab.bench.traffic`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +81,7 @@ def describe_terms(
         added_stake: The stake that is added if the user agrees.
         hourly_price: The minimum pay per hour, or None if the machine is not measured yet.
     """
-    terms = {"Pay": _describe_pay(hourly_price)}
+    terms = {"Pay": _describe_pay(options, hourly_price)}
     if options.role == "worker":
         money = "The operator says that these are test tokens." if chain.network.faucet else "Treat it as real money."
         moved = f" {show_amount(added_stake)} of that moves from your wallet now." if added_stake else ""
@@ -83,19 +92,34 @@ def describe_terms(
         accounts = ", ".join(options.private_submitters)
         terms["Private"] = f"Jobs of {accounts} may use this machine's private models, which reveals their weights."
     terms |= options.describe()
-    return terms | {"Disk": f"Up to {options.max_disk_gb} GB of base models, and the files of the running jobs."}
+    return terms | {"Disk": f"Up to {options.max_disk_gb} GB of base models, and the files of the last week's jobs."}
 
 
-def _describe_pay(hourly_price: int | None) -> str:
-    if hourly_price is not None:
-        return (
-            f"It takes jobs that it estimates at {show_amount(hourly_price)} an hour or more. "
-            "Jobs pay by the step, so waits and unpaid steps can make it much less."
-        )
-    cpu, gpu = (show_amount(usual_hourly_price(flops=flops)) for flops in (0, REFERENCE_FLOPS))
+def describe_traffic(machine: Machine | None, role: ListedRole) -> str:
+    """Return the traffic of a day: that of a large run, and the most that a measured link carries."""
+    from sentinel_market.node.estimates.traffic import describe_link_traffic  # It is slow to import.
+
+    text = f"By our calculation, a {role} in a large pretraining run has {_PRETRAINING_TRAFFIC[role]} a day."
+    if machine is not None:
+        text += f" Other jobs can keep this link busy, which is about {describe_link_traffic(machine)}."
+    return f"{text} `--max-mbps 10` limits each direction to 108 GB a day."
+
+
+def _describe_pay(options: RoleOptions, hourly_price: int | None) -> str:
+    if hourly_price is None:
+        cpu, gpu = (show_amount(usual_hourly_price(flops=flops)) for flops in (0, REFERENCE_FLOPS))
+        asked = f"the usual price for its speed (about {cpu} an hour for a CPU, and {gpu} for an RTX 4090)"
+    else:
+        asked = f"{show_amount(hourly_price)} an hour"
+    if options.role == "verifier":
+        accepted = f"{VERIFIER_ACCEPTED_PERCENT} % of that or more"
+    elif options.min_pay is None:
+        accepted = f"{ACCEPTED_PERCENT} % of that or more, unless you set --min-pay"
+    else:
+        accepted = "that or more"
     return (
-        f"It takes jobs that it estimates at the usual price for its speed or more: about {cpu} an hour for a CPU, "
-        f"and {gpu} for an RTX 4090. Jobs pay by the step, so waits and unpaid steps can make it much less."
+        f"It asks {asked}, and takes jobs that it estimates at {accepted}. "
+        "Jobs pay by the step, so waits and unpaid steps can make it much less."
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import AsyncIterator
 from typing import Annotated, BinaryIO, Final, TypeVar
@@ -24,6 +25,7 @@ from sentinel_market.network.transport.api import MIN_BYTES_PER_SECOND
 Model = TypeVar("Model", bound=BaseModel)
 
 _READ_BYTES: Final = 1 << 20
+_RANGE: Final = re.compile(r"bytes=([0-9]{1,18})-([0-9]{0,18})")
 
 
 class RequestBody:
@@ -82,19 +84,34 @@ BodyDep = Annotated[RequestBody, Depends(_get_body)]
 
 
 class BlobResponse(Response):
-    """Streams a blob with backpressure, and disconnects a client that reads too slowly."""
+    """Streams a blob or a range of it with backpressure, and disconnects a client that reads too slowly.
 
-    def __init__(self, coordinator: Coordinator, access: JobAccess, digest: str, *, size: int) -> None:
-        super().__init__(media_type="application/octet-stream", headers={"Content-Length": str(size)})
+    Args:
+        byte_range: The request's Range header. As RFC 9110 allows, all but `bytes=FIRST-[LAST]` is ignored.
+    """
+
+    def __init__(self, coordinator: Coordinator, access: JobAccess, digest: str, *, size: int, byte_range: str) -> None:
+        start, stop = 0, size
+        headers = {"Accept-Ranges": "bytes"}
+        match = _RANGE.fullmatch(byte_range)
+        if match:
+            start = int(match[1])
+            stop = min(size, int(match[2] or size) + 1)
+            if start >= stop:
+                raise HTTPException(416, f"the blob has no {byte_range}", {"Content-Range": f"bytes */{size}"})
+            headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
+        headers["Content-Length"] = str(stop - start)
+        super().__init__(status_code=206 if match else 200, media_type="application/octet-stream", headers=headers)
         self._coordinator = coordinator
         self._access = access
         self._digest = digest
-        self._size = size
+        self._start = start
+        self._size = stop - start
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send the response."""
         with self._coordinator.jobs.count_request(self._access):
-            file = await self._coordinator.blobs.open(self._access.job.id, self._digest)
+            file = await self._coordinator.blobs.open(self._access.job.id, self._digest, self._start)
             if file is None:
                 raise HTTPException(404, f"the job has no blob {self._digest}")
             with contextlib.closing(file), contextlib.suppress(TimeoutError):
@@ -104,11 +121,11 @@ class BlobResponse(Response):
         deadline = _TransferDeadline(self._coordinator.settings.idle_seconds)
         disconnected = asyncio.create_task(_wait_for_disconnect(receive))
         try:
-            await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
             remaining_bytes = self._size
             has_more = True
             while has_more and not disconnected.done():
-                chunk = await self._coordinator.blobs.run_in_thread(file.read, _READ_BYTES)
+                chunk = await self._coordinator.blobs.run_in_thread(file.read, min(_READ_BYTES, remaining_bytes))
                 remaining_bytes -= len(chunk)
                 has_more = bool(chunk) and remaining_bytes > 0
                 async with deadline.timeout():

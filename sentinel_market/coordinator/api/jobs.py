@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Collection
 from dataclasses import replace
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, Response
+from fastapi import APIRouter, Depends, Header, HTTPException, Path, Query, Request, Response
 
 from sentinel_market.coordinator.api.bodies import BlobResponse, BodyDep
 from sentinel_market.coordinator.api.dependencies import (
@@ -25,15 +25,23 @@ from sentinel_market.coordinator.api.dependencies import (
     get_gateway,
 )
 from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, Responses, errors, json_body
+from sentinel_market.coordinator.database.parts import UploadId
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, MEMBERS, MEMBERS_AND_JUDGES
 from sentinel_market.coordinator.services.continuation import copy_start
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
-from sentinel_market.coordinator.services.retention import evict_evidence, evict_former_worker
+from sentinel_market.coordinator.services.retention import evict_abandoned_uploads, evict_evidence, evict_former_worker
 from sentinel_market.coordinator.storage.limits import Party, Role, RoleLimitError, StorageLimitError, max_message_bytes
 from sentinel_market.engine.config.spec import Digest
-from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, MAX_STATUS_BYTES, FeedResponse, ReportedJobs
+from sentinel_market.network.transport.api import (
+    MAX_PART_BYTES,
+    MAX_REPORTED_JOBS,
+    MAX_STATUS_BYTES,
+    FeedResponse,
+    ReportedJobs,
+    UploadState,
+)
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
@@ -41,7 +49,12 @@ from sentinel_market.protocol.status import JobStatuses, Status
 
 router = APIRouter(tags=["Jobs"])
 _PARTY_ERRORS = errors(401, 403, 404, 410, 422)
-_DOWNLOADS: Responses = {200: {"content": BINARY}, 307: {"description": "Location has a presigned URL of the blob."}}
+_DOWNLOADS: Responses = {
+    200: {"content": BINARY},
+    206: {"description": "The requested range.", "content": BINARY},
+    307: {"description": "Location has a presigned URL of the blob."},
+    **errors(416),
+}
 _UPLOAD_ERRORS = _PARTY_ERRORS | errors(*BODY_ERRORS)
 
 
@@ -83,6 +96,8 @@ _SizeReader = Annotated[JobAccess, Depends(_RequireRole(MEMBERS_AND_JUDGES | {Ro
 _AnyParty = Annotated[JobAccess, Depends(_RequireRole(ALL_ROLES))]
 _JobOfStatusReader = Annotated[Job, Depends(_require_status_reader)]
 _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.")]
+_BlobSize = Annotated[int, Query(ge=1, lt=2**53, description="The size of the whole blob, in bytes.")]
+_IsEvidence = Annotated[bool, Query(description="Use a verifier's separate quota for evidence.")]
 
 
 @router.get("/jobs/{job}/feed", responses=_PARTY_ERRORS)
@@ -141,6 +156,7 @@ async def get_blob(
     coordinator: CoordinatorDep,
     digest: _BlobDigest,
     redirect: Annotated[bool, Query(description="Allow a redirect to the manifest's `store_url`.")] = False,
+    byte_range: Annotated[str, Header(alias="Range", description="`bytes=FIRST-LAST` or `bytes=FIRST-`.")] = "",
 ) -> Response:
     """Download a blob. Until it is in a record, only its author and the job's verifiers may read it."""
     size = await _require_blob_size(coordinator, access, digest)
@@ -149,7 +165,7 @@ async def get_blob(
         url = await coordinator.blobs.run_in_thread(coordinator.blobs.find_redirect, access.job.id, digest, size)
         if url is not None:
             return Response(status_code=307, headers={"Location": url})
-    return BlobResponse(coordinator, access, digest, size=size)
+    return BlobResponse(coordinator, access, digest, size=size, byte_range=byte_range)
 
 
 @router.put("/jobs/{job}/blobs/{digest}", status_code=204, responses=_UPLOAD_ERRORS, openapi_extra=BINARY_BODY)
@@ -159,13 +175,45 @@ async def put_blob(
     coordinator: CoordinatorDep,
     digest: _BlobDigest,
     body: BodyDep,
-    evidence: Annotated[bool, Query(description="Use a verifier's separate quota for evidence.")] = False,
+    evidence: _IsEvidence = False,
 ) -> None:
-    """Upload a blob, which counts against the sender's storage quota."""
-    if evidence and access.party.role is Role.VERIFIER:
-        access = replace(access, party=Party(Role.REPORTER, access.party.address))
+    """Upload a blob in one request. It counts against the sender's storage quota."""
+    access = _choose_quota(access, is_evidence=evidence)
     async with _storing(coordinator, access):
         await coordinator.blobs.put(access, digest, body.stream(), size=body.size)
+
+
+@router.put("/jobs/{job}/uploads/{digest}", responses=_UPLOAD_ERRORS, openapi_extra=BINARY_BODY)
+async def put_part(
+    *,
+    access: _Member,
+    coordinator: CoordinatorDep,
+    digest: _BlobDigest,
+    body: BodyDep,
+    size: _BlobSize,
+    start: Annotated[int, Query(ge=0, lt=2**53, description="The part's offset in the blob.")],
+    part_digest: Annotated[Digest, Query(description="The BLAKE3 digest of the part.")],
+    evidence: _IsEvidence = False,
+) -> UploadState:
+    """Upload a part of at most 32 MiB. It is kept if it begins the first gap, and fills 2 MiB or all of it."""
+    body.require_at_most(min(MAX_PART_BYTES, size))
+    access = _choose_quota(access, is_evidence=evidence)
+    upload = UploadId(job=access.job.id, party=access.party, blob=digest, blob_size=size)
+    async with _storing(coordinator, access, upload):
+        return await coordinator.uploads.put_part(
+            access, upload, body.stream(), start=start, size=body.size, digest=part_digest
+        )
+
+
+@router.post("/jobs/{job}/uploads/{digest}", responses=_PARTY_ERRORS | errors(413))
+async def complete_upload(
+    *, access: _Member, coordinator: CoordinatorDep, digest: _BlobDigest, size: _BlobSize, evidence: _IsEvidence = False
+) -> UploadState:
+    """Join the sender's parts of a blob, or return their first gap. Repeat this until the blob is stored."""
+    access = _choose_quota(access, is_evidence=evidence)
+    upload = UploadId(job=access.job.id, party=access.party, blob=digest, blob_size=size)
+    async with _storing(coordinator, access, upload):
+        return await coordinator.uploads.complete(access, upload)
 
 
 @router.get("/jobs/{job}/file", responses=errors(404, 422))
@@ -234,9 +282,15 @@ async def _require_blob_size(coordinator: Coordinator, access: JobAccess, digest
     return size
 
 
+def _choose_quota(access: JobAccess, *, is_evidence: bool) -> JobAccess:
+    if is_evidence and access.party.role is Role.VERIFIER:
+        return replace(access, party=Party(Role.REPORTER, access.party.address))
+    return access
+
+
 @contextlib.asynccontextmanager
-async def _storing(coordinator: Coordinator, access: JobAccess) -> AsyncIterator[None]:
-    """Count an upload as in progress. If the quota of the workers or of evidence is full, make room for the retry."""
+async def _storing(coordinator: Coordinator, access: JobAccess, upload: UploadId | None = None) -> AsyncIterator[None]:
+    """Count an upload as in progress. If a quota is full, try to make room for the retry."""
     with coordinator.jobs.count_request(access):
         try:
             yield
@@ -245,6 +299,8 @@ async def _storing(coordinator: Coordinator, access: JobAccess) -> AsyncIterator
             await coordinator.blobs.run_in_thread(evict_former_worker, coordinator, access.job, worker_keys)
             raise
         except StorageLimitError:
+            if await coordinator.blobs.run_in_thread(evict_abandoned_uploads, coordinator, access, upload):
+                raise HTTPException(429, "unfinished uploads were deleted to make room; send this again") from None
             is_evidence = access.party.role is Role.REPORTER
             if is_evidence and await coordinator.blobs.run_in_thread(evict_evidence, coordinator, access):
                 raise HTTPException(429, "older evidence was deleted to make room; send this again") from None

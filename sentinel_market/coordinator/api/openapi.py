@@ -23,6 +23,7 @@ ERRORS: Final = {
     410: "The job is no longer kept.",
     411: "The request has no Content-Length.",
     413: "The body exceeds a size limit or a storage quota.",
+    416: "The range lies outside the blob.",
     422: "A parameter or the body is not valid.",
     429: "The address or the account has exceeded a rate limit.",
     503: "The coordinator cannot read the chain.",

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from sqlalchemy import bindparam, delete, insert, select, update
+from sqlalchemy import Connection, bindparam, delete, insert, select, update
 
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import BLOBS, UPLOADS
@@ -49,18 +49,8 @@ class BlobRepository(Repository):
         Raises:
             StorageLimitError: The party's quota is exhausted.
         """
-        upload = {"job": job_id, "digest": digest, "party": party.address}
-        usage = Usage(size, messages=0)
         with self._engine.begin() as connection:
-            submitter_bytes = lock_submitter(connection, job_id)
-            if connection.execute(_SELECT_UPLOAD, upload).first() is None:
-                connection.execute(insert(UPLOADS), upload)
-            if connection.execute(_SELECT_BLOB, upload).first() is not None:
-                return
-            require_space(connection, job_id, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
-            row = {**upload, "role": party.role.value, "size": size, "stored_at": stored_at}
-            connection.execute(insert(BLOBS), row)
-            charge_party(connection, job_id, party, usage=usage)
+            add_blob(connection, job_id, digest, party=party, size=size, stored_at=stored_at, limits=limits)
 
     def delete(self, job_id: str, digests: Sequence[str]) -> None:
         """Delete the rows of blobs, and release their uploaders' quota."""
@@ -105,10 +95,6 @@ class BlobRepository(Repository):
         query = select(BLOBS.c.digest, BLOBS.c.party).filter_by(job=job_id, role=Role.REPORTER.value)
         return dict(self._engine.fetch(query))
 
-    def is_from_worker(self, job_id: str, digest: str) -> bool:
-        """Return whether a worker is charged for a blob."""
-        return bool(self._engine.fetch(select(BLOBS).filter_by(job=job_id, digest=digest, role=Role.WORKER.value)))
-
     def list_worker_blobs(self, job_id: str) -> dict[str, dict[str, int]]:
         """Return the size of each blob that a worker is charged for, by the worker's key and the blob's digest."""
         query = select(BLOBS).filter_by(job=job_id, role=Role.WORKER.value)
@@ -116,3 +102,20 @@ class BlobRepository(Repository):
         for row in self._engine.fetch(query):
             sizes.setdefault(row.party, {})[row.digest] = row.size
         return sizes
+
+
+def add_blob(
+    connection: Connection, job_id: str, digest: str, *, party: Party, size: int, stored_at: int, limits: StorageLimits
+) -> None:
+    """Do the work of `BlobRepository.add` inside the caller's transaction."""
+    upload = {"job": job_id, "digest": digest, "party": party.address}
+    usage = Usage(size, messages=0)
+    submitter_bytes = lock_submitter(connection, job_id)
+    if connection.execute(_SELECT_UPLOAD, upload).first() is None:
+        connection.execute(insert(UPLOADS), upload)
+    if connection.execute(_SELECT_BLOB, upload).first() is not None:
+        return
+    require_space(connection, job_id, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
+    row = {**upload, "role": party.role.value, "size": size, "stored_at": stored_at}
+    connection.execute(insert(BLOBS), row)
+    charge_party(connection, job_id, party, usage=usage)

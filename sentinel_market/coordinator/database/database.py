@@ -10,6 +10,7 @@ from sentinel_market.coordinator.database.jobs import JobRepository
 from sentinel_market.coordinator.database.listings import ListingRepository
 from sentinel_market.coordinator.database.messages import MessageRepository
 from sentinel_market.coordinator.database.migrations.upgrade import require_writable
+from sentinel_market.coordinator.database.parts import PartRepository
 from sentinel_market.coordinator.database.progress import ProgressRepository
 from sentinel_market.coordinator.database.statuses import StatusRepository
 
@@ -29,6 +30,7 @@ class Database:
         self.jobs = JobRepository(self.engine)
         self.messages = MessageRepository(self.engine)
         self.blobs = BlobRepository(self.engine)
+        self.parts = PartRepository(self.engine)
         self.listings = ListingRepository(self.engine)
         self.statuses = StatusRepository(self.engine)
         self.progress = ProgressRepository(self.engine)

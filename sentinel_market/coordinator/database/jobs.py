@@ -16,6 +16,7 @@ from sentinel_market.coordinator.database.tables import (
     COMPUTE_TIMES,
     JOBS,
     MESSAGES,
+    PARTS,
     PARTY_USAGE,
     STATUSES,
     SUBMITTER_USAGE,
@@ -62,9 +63,10 @@ class JobRepository(Repository):
             connection.execute(update(JOBS).filter_by(job=job_id).values(is_accepted=True))
 
     def list_unaccepted_with_blobs(self) -> list[str]:
-        """Return the ids of the jobs that store blobs, and are not known to be accepted."""
+        """Return the ids of the jobs that store blobs or parts, and are not known to be accepted."""
         has_blob = select(BLOBS.c.job).where(BLOBS.c.job == JOBS.c.job).exists()
-        return self._engine.fetch_column(select(JOBS.c.job).where(~JOBS.c.is_accepted, has_blob))
+        has_part = select(PARTS.c.job).where(PARTS.c.job == JOBS.c.job).exists()
+        return self._engine.fetch_column(select(JOBS.c.job).where(~JOBS.c.is_accepted, has_blob | has_part))
 
     def is_reported(self, job_id: str) -> bool:
         """Return whether a job's feed holds a report."""
@@ -105,5 +107,5 @@ class JobRepository(Repository):
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(select(PARTY_USAGE.c.size).filter_by(job=job_id)))
             charge_submitter(connection, job_id, -size)
-            for table in (JOBS, MESSAGES, COMPUTE_TIMES, BLOBS, UPLOADS, PARTY_USAGE, STATUSES):
+            for table in (JOBS, MESSAGES, COMPUTE_TIMES, BLOBS, UPLOADS, PARTS, PARTY_USAGE, STATUSES):
                 connection.execute(delete(table).filter_by(job=job_id))

@@ -77,6 +77,24 @@ UPLOADS: Final = Table(
 )
 """Every party that has sent all bytes of a stored blob. Digests are public, so only this proves possession."""
 
+PARTS: Final = Table(
+    "parts",
+    METADATA,
+    Column("job", String, primary_key=True),
+    Column("role", String, primary_key=True),
+    Column("party", String, primary_key=True),
+    Column("blob", String, primary_key=True),  # The digest and the size are only the sender's claims.
+    Column("blob_size", BigInteger, primary_key=True),
+    Column("start", BigInteger, primary_key=True),
+    Column("size", BigInteger, nullable=False),
+    Column("digest", String, nullable=False),
+    Column("name", String, nullable=False),  # Its name in the blob store.
+    Column("charged_size", BigInteger, nullable=False),  # It becomes 0 when the joined blob is charged.
+    Column("touched_at", Double, nullable=False),  # Unix seconds.
+    Column("locked_until", Double, nullable=False),  # The first part holds the lock for joining all of them.
+)
+"""The parts of unfinished uploads."""
+
 PARTY_USAGE: Final = Table(
     "party_usage",
     METADATA,

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 from collections.abc import Iterable
 from typing import Final
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import parse_stored_job_file
 from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.spec import SHARD_MAGIC
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
@@ -24,16 +24,11 @@ _MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"
 _GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
 _MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales", "merged.clears_momentum"})
-_SAFETENSORS_START: Final = re.compile(rb'.{8}\{"[a-z_]', re.DOTALL)
-"""Matches a safetensors file: an 8-byte header size, and then JSON.
-
-A real shard does not match, because those JSON bytes would be a token id above 6 million.
-"""
 
 
 def may_be_shard(prefix: bytes) -> bool:
-    """Return whether a blob can be raw token ids. All results of training are safetensors files instead."""
-    return bool(prefix) and not _SAFETENSORS_START.match(prefix)
+    """Return whether a blob begins like a shard. All results of training are safetensors files instead."""
+    return prefix.startswith(SHARD_MAGIC)
 
 
 def is_microbatch(prefix: bytes) -> bool:
@@ -83,9 +78,18 @@ def list_initial_inputs(coordinator: Coordinator, job: Job, spec: JobSpec) -> se
         inputs.add(spec.start.checkpoint)
         data = coordinator.blobs.store.read_prefix(job.id, spec.start.checkpoint, MAX_INDEX_BYTES)
         with contextlib.suppress(MalformedError):
-            # The manifest's `updates` are left out: nobody needs them, and nobody checks that the submitter has them.
+            # The manifest's `updates` are left out: nobody checks that the submitter has them.
             inputs.update(CheckpointManifest.from_bytes(data).stages)
     return inputs
+
+
+def list_merged_updates(coordinator: Coordinator, job_id: str, checkpoint: str) -> tuple[str, ...]:
+    """Return the digests of the merged updates that a manifest names. An absent manifest names none."""
+    data = coordinator.blobs.store.read_prefix(job_id, checkpoint, MAX_INDEX_BYTES)
+    try:
+        return CheckpointManifest.from_bytes(data).updates
+    except MalformedError:
+        return ()
 
 
 def list_shards(coordinator: Coordinator, job: Job, spec: JobSpec) -> set[str]:

@@ -10,6 +10,7 @@ import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import BinaryIO, Final, TypeVar, TypeVarTuple
 
 from blake3 import blake3
@@ -26,6 +27,13 @@ Arguments = TypeVarTuple("Arguments")
 
 _WRITE_BYTES: Final = 1 << 20
 """An upload is buffered in memory, and written to the store whenever the buffer reaches this size."""
+
+
+class WrongDigestError(HTTPException):
+    """The uploaded bytes do not have the digest that their sender has named."""
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(422, f"the bytes do not have the digest {digest[:16]}")
 
 
 class BlobService:
@@ -50,26 +58,24 @@ class BlobService:
             return self.store.get_size(job_id, digest)  # A thread would cost more than this call.
         return await self.run_in_thread(self.store.get_size, job_id, digest)
 
-    async def open(self, job_id: str, digest: str) -> BinaryIO | None:
-        """Open a blob for reading, or return None if it is absent."""
+    async def open(self, job_id: str, digest: str, start: int = 0) -> BinaryIO | None:
+        """Open a blob for reading from the offset `start`, or return None if it is absent."""
         if self.store.is_local(job_id, digest):
-            return self.store.open(job_id, digest)
-        return await self.run_in_thread(self.store.open, job_id, digest)
+            return self.store.open(job_id, digest, start)
+        return await self.run_in_thread(self.store.open, job_id, digest, start)
 
     def find_redirect(self, job_id: str, digest: str, size: int) -> str | None:
         """Return a presigned URL of a blob, or None if the coordinator sends it itself. This blocks.
 
-        A redirect costs a round trip. That is worthwhile for merged updates, checkpoints and data, which all workers
-        download. It is not for a tiny manifest, or for a worker's tensors, whose few readers need them at once.
+        A redirect costs a round trip, which is not worthwhile for a tiny manifest.
         """
-        if size <= MIN_BLOB_BYTES or self._database.blobs.is_from_worker(job_id, digest):
+        if size <= MIN_BLOB_BYTES:
             return None
         return self.store.presign(job_id, digest)
 
     async def put(self, access: JobAccess, digest: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         """Store a blob of `size` bytes, and charge its sender unless the job has the blob already."""
-        if size > self._settings.max_blob_bytes:
-            raise HTTPException(413, f"the blob has {size:,} bytes, and the limit is {self._settings.max_blob_bytes:,}")
+        self.require_allowed_size(size)
         party = access.party
         charged_size = max(size, MIN_BLOB_BYTES)
         limits = self._jobs.get_limits(access, party)
@@ -88,21 +94,38 @@ class BlobService:
             if known_size not in (None, charged_size):
                 raise HTTPException(422, f"the blob {digest[:16]} has another size")
             self.require_room(size)
-            await self._receive(access, digest, chunks, charged_size=charged_size)
+            job = access.job
+            record = partial(
+                self._database.blobs.add, job.id, digest, party, size=charged_size, stored_at=job.time, limits=limits
+            )
+            await self.receive(job.id, digest, chunks, digest=digest, record=record)
         finally:
             access.state.uploading_bytes[party] -= charged_size
+
+    def require_allowed_size(self, size: int) -> None:
+        """Raise HTTPException if `size` bytes exceed the operator's limit for one blob."""
+        if size > self._settings.max_blob_bytes:
+            raise HTTPException(413, f"the blob has {size:,} bytes, and the limit is {self._settings.max_blob_bytes:,}")
 
     def require_room(self, size: int) -> None:
         """Raise HTTPException if a blob of `size` bytes would leave too little free space."""
         if shutil.disk_usage(self._settings.directory).free - size < self._settings.min_free_bytes:
             raise HTTPException(507, "the coordinator's disk is full")
 
-    async def _receive(
-        self, access: JobAccess, digest: str, chunks: AsyncIterator[bytes], *, charged_size: int
+    async def receive(
+        self,
+        job_id: str,
+        name: str,
+        chunks: AsyncIterator[bytes],
+        *,
+        digest: str,
+        record: Callable[[], None] | None = None,
     ) -> None:
-        """Stream an upload into the blob store, and commit it only if its bytes have the expected digest."""
-        job = access.job
-        limits = self._jobs.get_limits(access, access.party)
+        """Stream bytes into the blob store. Commit them if they have the digest, or else raise WrongDigestError.
+
+        Args:
+            record: Adds the database row. It runs before the commit, so that a crash leaves no blob without a row.
+        """
         hasher = blake3()
         buffer = bytearray()
 
@@ -113,12 +136,12 @@ class BlobService:
         def write_and_commit(data: bytes) -> None:
             write(data)
             if hasher.hexdigest() != digest:
-                raise HTTPException(422, f"the bytes do not have the digest {digest[:16]}")
-            # The database row is added before the commit, so that a crash leaves no blob without a row.
-            self._database.blobs.add(job.id, digest, access.party, size=charged_size, stored_at=job.time, limits=limits)
+                raise WrongDigestError(digest)
+            if record is not None:
+                record()
             writer.commit()
 
-        with contextlib.closing(self.store.open_writer(job.id, digest)) as writer:
+        with contextlib.closing(self.store.open_writer(job_id, name)) as writer:
             async for chunk in chunks:
                 buffer += chunk
                 if len(buffer) >= _WRITE_BYTES:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.services.authorization import ALL_ROLES
-from sentinel_market.coordinator.services.blob_kinds import list_initial_inputs
+from sentinel_market.coordinator.services.blob_kinds import list_initial_inputs, list_merged_updates
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_paid_or_input
 from sentinel_market.coordinator.services.jobs import JobAccess
@@ -32,6 +32,10 @@ async def copy_start(coordinator: Coordinator, access: JobAccess, spec: JobSpec,
     inputs = await blobs.run_in_thread(list_initial_inputs, coordinator, earlier.job, spec)
     sizes = {}
     stages = inputs - {spec.data.digest, manifest}
+    # A swarm's workers have kept the state before the last merged update, so they need only that update.
+    for digest in await blobs.run_in_thread(list_merged_updates, coordinator, earlier_id, manifest):
+        if await blobs.get_size(earlier_id, digest) is not None:
+            stages.add(digest)
     # The manifest is copied last, so whoever finds it also finds all its stages.
     for digest in (*stages, manifest):
         size = await blobs.get_size(earlier_id, digest)

@@ -19,6 +19,7 @@ from sentinel_market.coordinator.services.feeds import FeedService
 from sentinel_market.coordinator.services.jobs import JobService
 from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.coordinator.services.statuses import StatusService, note_status
+from sentinel_market.coordinator.services.uploads import UploadService
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.blob_store import BlobStore
 from sentinel_market.coordinator.storage.files import FileBlobStore
@@ -38,6 +39,7 @@ class Coordinator:
         jobs: Finds the job of a request, and stores job files.
         statuses: Keeps the heartbeat status of each worker and verifier in a job.
         blobs: Uploads and downloads the content-addressed files of jobs.
+        uploads: Receives large blobs in parts.
         feeds: Keeps each job's ordered list of signed messages.
         directory: Lists the machines that are online, and the jobs that need workers.
         indexer: Copies the events of the chain into the database.
@@ -62,6 +64,7 @@ class Coordinator:
         self.jobs = JobService(chain, self.database, self.authorizer, settings)
         self.statuses = StatusService(chain, self.database, self.authorizer)
         self.blobs = BlobService(blob_store, self.database, self.jobs, settings=settings)
+        self.uploads = UploadService(self.blobs, self.database, self.jobs, settings=settings)
         self.feeds = FeedService(
             self.authorizer, self.database, jobs=self.jobs, blobs=self.blobs, watcher=chain.watcher
         )

@@ -26,6 +26,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.services.blob_kinds import (
     expand_indexes,
     list_initial_inputs,
+    list_merged_updates,
     list_shards,
     may_be_shard,
 )
@@ -114,7 +115,7 @@ async def _is_newly_paid(coordinator: Coordinator, access: JobAccess, digest: st
         job = await coordinator.chain.get_job(job.id, max_age) or job
         read_at = time.monotonic()
         record = await coordinator.chain.get_newest_record(job)
-        if record is not None and record.checkpoint not in paid.digests:
+        if record is not None and record.total_steps and record.checkpoint not in paid.digests:
             await coordinator.blobs.run_in_thread(_add_checkpoints, coordinator, job, paid, [record.checkpoint])
         if digest in paid.digests:
             return True
@@ -141,6 +142,7 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
     paid = state.paid
     if state.spec is not None:
         paid.digests |= list_initial_inputs(coordinator, job, state.spec)
+        paid.digests.update(_list_start_updates(coordinator, job, state.spec.start.checkpoint))
         if not paid.shards:  # The list cannot change, and reading millions of digests takes seconds.
             paid.shards = list_shards(coordinator, job, state.spec)
 
@@ -149,6 +151,8 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
         if len(recent) < _RECENT_RECORDS:
             recent.append(record)
         paid.missing.add(record.checkpoint)
+        if not record.total_steps:
+            paid.untrained.add(record.checkpoint)
         paid.digests.update(_list_paid_updates(coordinator, job, record))
     paid.recent = recent
     paid.newest_record = job.newest_record
@@ -159,9 +163,21 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
         _add_checkpoints(coordinator, job, paid, stored)
 
 
+def _list_start_updates(coordinator: Coordinator, job: Job, start: str) -> list[str]:
+    """Return the merged updates that have led to the starting checkpoint, if the submitter has supplied them.
+
+    Naming them must not be enough, because a manifest could name the unpaid updates of this very job.
+    """
+    submitter = Party(Role.SUBMITTER, job.submitter)
+    named = list_merged_updates(coordinator, job.id, start) if start else ()
+    return [digest for digest in named if coordinator.database.blobs.has_uploaded(job.id, digest, submitter)]
+
+
 def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkpoints: Iterable[str]) -> None:
     for checkpoint in checkpoints:
         digests = expand_indexes(coordinator, job.id, [checkpoint])
+        if checkpoint in paid.untrained:  # The submitter has chosen these updates. See `_list_start_updates`.
+            digests.difference_update(list_merged_updates(coordinator, job.id, checkpoint))
         if len(digests) > 1:  # An absent manifest expands only to itself.
             paid.digests |= digests
 

@@ -55,6 +55,7 @@ class PaidBlobs:
         digests: The job's inputs, and the updates and checkpoints that are known to be paid.
         shards: The digests that the job's data lists as its shards. The submitter may have listed anything.
         missing: The recorded checkpoints whose manifests were not stored so far.
+        untrained: The checkpoints of the records before the first step.
         recent: The last few records that were read, newest first.
         newest_record: The digest of the newest record that was read.
         listed_at: The monotonic time at which the last refresh began.
@@ -63,6 +64,7 @@ class PaidBlobs:
     digests: set[str] = field(default_factory=set)
     shards: set[str] = field(default_factory=set)
     missing: set[str] = field(default_factory=set)
+    untrained: set[str] = field(default_factory=set)
     recent: list[RoundRecord] = field(default_factory=list)
     newest_record: str = ""
     listed_at: float = -math.inf

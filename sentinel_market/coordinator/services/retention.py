@@ -3,10 +3,12 @@
 - Activations and their gradients are deleted when a confirmed *round record* (the transaction that ends a round)
   covers their step. In a swarm, that record deletes all that the workers sent in its round, merged or not.
 - Every `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the updates and checkpoints before
-  it are deleted. A merged update counts as a part of the checkpoint to which it leads. The best checkpoint stays.
+  it are deleted. The best checkpoint stays. So do a swarm's last merged updates with their manifests, as many as are
+  smaller than a checkpoint, so that a worker that has been away can catch up from the state that it has kept.
 - If the job pays for `keep_history`, neither rule deletes an update or a checkpoint.
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
 - Other updates and checkpoints, and evidence, are deleted a day after the job's end, unless a slash may need them.
+- The parts of an upload are deleted a day after the last one has arrived, by the coordinator's clock.
 - The data and the starting checkpoint are deleted after 7 days.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it are kept for those 30 days.
@@ -14,8 +16,8 @@
 - In a swarm, these periods count from the newest settlement if that is later than the job's end. Held pay has no
   deadline, so the feed, the statuses and the evidence stay until none is left. All other blobs expire as usual.
 
-All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
-they need no leader. Only `evict_former_worker` and `evict_evidence` delete to make space.
+All other times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice,
+so they need no leader. Only the `evict_` functions delete to make space.
 """
 
 from __future__ import annotations
@@ -30,18 +32,22 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import Final
 
+from sentinel_market.coordinator.database.parts import UploadId
 from sentinel_market.coordinator.services.blob_kinds import (
     expand_indexes,
     is_microbatch,
     is_part_of_checkpoint,
     is_update,
     list_inputs,
+    list_merged_updates,
 )
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess
+from sentinel_market.coordinator.storage.limits import Role
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.metrics import find_best
-from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
+from sentinel_market.network.transport.api import KEEP_PARTS_SECONDS
+from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS, count_catch_up_updates
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, stage_topic
@@ -60,6 +66,8 @@ _MAX_HEADER_BYTES: Final = 1 << 19
 """The bytes that are read to classify a blob. An update's header lists the losses of up to 4,096 microbatches."""
 _ENDED_ROUNDS: Final = 2
 """The number of a swarm's past rounds that each record cleans up. A late update can arrive after its round's record."""
+_ABANDONED_SECONDS: Final = 60
+"""An upload that has been idle this long is deleted if its sender needs the space."""
 _SWEEP_RETRY_SECONDS: Final = 300
 _ERROR_PAUSE_SECONDS: Final = 30
 
@@ -91,6 +99,7 @@ async def run_retention(coordinator: Coordinator) -> None:
         try:
             if time.monotonic() >= next_sweep:
                 next_sweep = time.monotonic() + _SWEEP_RETRY_SECONDS  # A sweep that fails is retried sooner.
+                await coordinator.blobs.run_in_thread(_delete_expired_uploads, coordinator)
                 await _sweep_ended_jobs(coordinator)
                 next_sweep = time.monotonic() + _SWEEP_SECONDS
                 handled_records = {}
@@ -163,12 +172,16 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
     if confirmed is None or confirmed.newest_record == pruning.seen:
         return
 
+    num_recent = count_catch_up_updates(state.spec) if state.spec.round_kind.merges_updates else 0
+
     def prune() -> None:
         for age, record in enumerate(coordinator.chain.client.market.iter_records(confirmed, after=pruning.base)):
             if record.total_steps < due_steps:
                 return
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
-                _delete_before(coordinator, confirmed, record)
+                earlier = islice(coordinator.chain.client.market.iter_records(confirmed), age, None)
+                merges = (other.checkpoint for other in earlier if other.work)
+                _delete_before(coordinator, confirmed, record, recent=set(islice(merges, num_recent)))
                 pruning.base = coordinator.chain.domain.record_digest(record)
                 pruning.steps = record.total_steps
                 pruning.rounds = confirmed.rounds - age
@@ -196,18 +209,25 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
     return all(store.get_size(job_id, digest) is not None for digest in manifest.stages)
 
 
-def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
-    """Delete the updates and the checkpoints that precede a record. Keep the best, the saved and the starting one."""
+def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord, *, recent: set[str]) -> None:
+    """Delete the updates and the checkpoints that precede a record. Keep the best, the saved and the starting one.
+
+    Args:
+        recent: The checkpoints that lose only their states, and keep their manifests and their merged updates.
+    """
     messages = coordinator.database.messages
     if not job.terms.round_kind.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
         updates = messages.release_updates(job.id, record.total_steps)
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
     needed = {record.checkpoint, *_list_kept_checkpoints(coordinator, job)}
-    released = messages.release_checkpoints(job.id, record.total_steps, kept=needed)
-    obsolete = expand_indexes(coordinator, job.id, released) - expand_indexes(coordinator, job.id, needed)
+    released = messages.release_checkpoints(job.id, record.total_steps, kept=needed | recent)
+    obsolete = expand_indexes(coordinator, job.id, {*released, *recent})
+    obsolete -= expand_indexes(coordinator, job.id, needed)
+    for checkpoint in recent:
+        obsolete -= {checkpoint, *list_merged_updates(coordinator, job.id, checkpoint)}
     parts = _select_blobs(coordinator, job.id, obsolete - list_inputs(coordinator, job), is_part_of_checkpoint)
-    _discard(coordinator, job.id, parts, indexes=messages.list_indexes(job.id))
+    _discard(coordinator, job.id, parts, indexes=set(messages.list_indexes(job.id)) - recent)
 
 
 def _discard(coordinator: Coordinator, job_id: str, digests: Sequence[str], *, indexes: Collection[str] = ()) -> None:
@@ -251,6 +271,12 @@ async def _sweep_unaccepted_jobs(coordinator: Coordinator) -> None:
             if confirmed is not None and confirmed.has_ended and not confirmed.is_accepted:
                 digests = await asyncio.to_thread(database.blobs.list_digests, job_id, stored_before=job.time + 1)
                 await coordinator.blobs.run_in_thread(_delete_blobs, coordinator, job_id, digests)
+                uploads = await asyncio.to_thread(database.parts.list_uploads, job_id)
+                await coordinator.blobs.run_in_thread(coordinator.uploads.delete, *uploads)
+
+
+def _delete_expired_uploads(coordinator: Coordinator) -> None:
+    coordinator.uploads.delete(*coordinator.database.parts.list_uploads(idle_seconds=KEEP_PARTS_SECONDS))
 
 
 async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
@@ -318,12 +344,29 @@ def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
     return kept
 
 
+def evict_abandoned_uploads(coordinator: Coordinator, access: JobAccess, current: UploadId | None) -> bool:
+    """Delete a party's idle uploads other than `current`, and return whether it had any.
+
+    A worker that is cut off leaves the parts of an update that nobody needs any more. They must not block its next one.
+    """
+    resting = coordinator.database.parts.list_uploads(access.job.id, idle_seconds=_ABANDONED_SECONDS)
+    abandoned = [upload for upload in resting if upload.party == access.party and upload != current]
+    coordinator.uploads.delete(*abandoned)
+    return bool(abandoned)
+
+
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:
     """Delete the blobs of the former worker that stores the most, unless the submitter or a verifier has named them.
 
     This is for a job whose workers have together used up their space, which honest workers never do. Without
     eviction, a stranger could stop the job by claiming a slot with one key after another, and uploading junk.
+    The unfinished uploads of all former workers go first.
     """
+    uploads = [upload for upload in coordinator.database.parts.list_uploads(job.id) if upload.party.role is Role.WORKER]
+    abandoned = [upload for upload in uploads if upload.party.address not in worker_keys]
+    if abandoned:
+        coordinator.uploads.delete(*abandoned)
+        return
     blobs_by_key = coordinator.database.blobs.list_worker_blobs(job.id)
     former = [sizes for key, sizes in blobs_by_key.items() if key not in worker_keys]
     if not former:

@@ -104,7 +104,7 @@ function machineCard({ listing, offline_since: offlineSince }) {
       [listing.has_gpu ? "Free VRAM" : "Free RAM", formatQuantity(listing.memory_bytes, "B")],
       ["Compute", formatQuantity(listing.flops, "FLOP/s")],
       ["Uplink", formatQuantity(listing.uplink, "bit/s")],
-      ["Minimum per hour", listing.hourly_price],
+      ["Asks per hour", listing.hourly_price],
       ["Compute classes", listing.classes.map((name) => element("div", { class: "entry" }, name))],
       isOnline && listing.skip_reason !== "" && ["Why it is idle", listing.skip_reason],
       !isOnline && ["Offline since", formatTime(offlineSince)],

@@ -173,7 +173,7 @@ function listingsCard(market) {
         { title: "State", cell: (listing) => badge(listing.is_busy ? "busy" : "available") },
         { title: "Compute", isNumber: true, cell: (listing) => formatQuantity(listing.flops, "FLOP/s") },
         { title: "Uplink", isNumber: true, cell: (listing) => formatQuantity(listing.uplink, "bit/s") },
-        { title: "Minimum per hour", isNumber: true, cell: (listing) => strong(listing.hourly_price) },
+        { title: "Asks per hour", isNumber: true, cell: (listing) => strong(listing.hourly_price) },
       ],
     }),
     unlisted > 0 && note(`${formatCount(unlisted)} more are online. These are the cheapest.`),

@@ -30,7 +30,10 @@ class BlobWriter(ABC):
 
 
 class BlobStore(ABC):
-    """The blobs of all jobs. Callers must check that ids and digests are hex digits. Each method raises OSError."""
+    """The blobs of all jobs. Callers must check that ids and digests are hex digits. Each method raises OSError.
+
+    A part of an unfinished upload is stored like a blob, with a random name in place of its digest.
+    """
 
     @abstractmethod
     def open_writer(self, job_id: str, digest: str) -> BlobWriter:
@@ -41,8 +44,8 @@ class BlobStore(ABC):
         """Return the size of a blob, or None if it is absent."""
 
     @abstractmethod
-    def open(self, job_id: str, digest: str) -> BinaryIO | None:
-        """Open a blob for reading, or return None if it is absent."""
+    def open(self, job_id: str, digest: str, start: int = 0) -> BinaryIO | None:
+        """Open a blob for reading from the offset `start`, or return None if it is absent."""
 
     @abstractmethod
     def copy(self, source_job_id: str, job_id: str, digest: str) -> None:

@@ -41,12 +41,14 @@ class FileBlobStore(BlobStore):
         except FileNotFoundError:
             return None
 
-    def open(self, job_id: str, digest: str) -> BinaryIO | None:
-        """Open a blob for reading, or return None if it is absent."""
+    def open(self, job_id: str, digest: str, start: int = 0) -> BinaryIO | None:
+        """Open a blob for reading from the offset `start`, or return None if it is absent."""
         try:
-            return (self._directory / job_id / digest).open("rb")
+            file = (self._directory / job_id / digest).open("rb")
         except FileNotFoundError:
             return None
+        file.seek(start)
+        return file
 
     def copy(self, source_job_id: str, job_id: str, digest: str) -> None:
         """Give a job a blob of another job. The copy is a hard link, which is safe because no blob is ever edited."""

@@ -112,13 +112,14 @@ class S3BlobStore(BlobStore):
             return int(self._client.head_object(**self._locate_blob(job_id, digest))["ContentLength"])
         return None
 
-    def open(self, job_id: str, digest: str) -> BinaryIO | None:
-        """Open a blob for reading, or return None if it is absent."""
+    def open(self, job_id: str, digest: str, start: int = 0) -> BinaryIO | None:
+        """Open a blob for reading from the offset `start`, or return None if it is absent."""
         data = self._recent.get((job_id, digest))
         if data is not None:
-            return io.BytesIO(data)
+            return io.BytesIO(data[start:])
+        byte_range: dict[str, Any] = {"Range": f"bytes={start}-"} if start else {}
         with contextlib.suppress(FileNotFoundError), _as_os_error():
-            response = self._client.get_object(**self._locate_blob(job_id, digest))
+            response = self._client.get_object(**self._locate_blob(job_id, digest), **byte_range)
             return cast("BinaryIO", _ObjectReader(response["Body"]))
         return None
 

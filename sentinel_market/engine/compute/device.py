@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.memory import free_memory, is_wsl
 from sentinel_market.utils.text import first_line
 
 if TYPE_CHECKING:
@@ -226,8 +227,6 @@ class _Mps(Backend):
     def free_memory(self, device: str) -> int:
         import torch
 
-        from sentinel_market.utils.memory import free_memory
-
         # The GPU shares the main memory, and Metal allows it only a part.
         return max(0, min(torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory(), free_memory()))
 
@@ -343,7 +342,7 @@ def require_device(name: str) -> None:
             _use_expandable_segments(name)
         probe = torch.ones(1, device=name)
         probe.cpu()
-        if probe.is_cuda and "microsoft" in platform.release().lower():
+        if probe.is_cuda and is_wsl():
             # WSL would spill into main memory instead of raising OutOfMemoryError, and no fallback would start.
             free, total = torch.cuda.mem_get_info(name)
             usable = free + torch.cuda.memory_reserved(name)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from sentinel_market.utils.mapped import Blob, join_blob
+from sentinel_market.utils.memory import release_free_memory
+
+_TRIM_BYTES: Final = 32 << 20
 
 
 def to_buffer(tensor: Tensor) -> memoryview:
@@ -25,4 +29,15 @@ def from_buffer(blob: Blob) -> Tensor:
 
 def join_tensors(parts: Iterable[Tensor], dtype: torch.dtype = torch.float32) -> Tensor:
     """Concatenate the elements of tensors of one type into a flat tensor, holding one at a time. Raises DiskError."""
-    return from_buffer(join_blob(map(to_buffer, parts))).view(dtype)
+    return from_buffer(join_blob(map(to_buffer, trim_between(parts)))).view(dtype)
+
+
+def trim_between(parts: Iterable[Tensor]) -> Iterator[Tensor]:
+    """Yield tensors, and trim the heap periodically. Otherwise fragmentation can double the memory that they use."""
+    untrimmed_bytes = 0
+    for part in parts:
+        yield part
+        untrimmed_bytes += part.nbytes
+        if untrimmed_bytes >= _TRIM_BYTES:
+            release_free_memory()
+            untrimmed_bytes = 0

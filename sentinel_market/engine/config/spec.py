@@ -42,6 +42,8 @@ MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
 """The token positions in a shard of the data. The size is fixed, so that a job cannot make a step's download slow."""
+SHARD_MAGIC: Final = b"SHARD-01"
+"""The first bytes of a shard. No safetensors file begins so, because its header would have exabytes."""
 MAX_SHARDS: Final = 1 << 22
 """That is 275 billion tokens. Each party of a job keeps the digests of all shards in memory, in up to 0.6 GB."""
 PPM: Final = 1_000_000
@@ -62,7 +64,7 @@ MAX_SAMPLED_TOKENS: Final = 1 << 20
 """The most tokens that one step may sample. It bounds the size of a step's completions and questions."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
 """The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
-GradientBits = Literal[2, 4, 8, 32]
+GradientBits = Literal[1, 2, 4, 8, 32]
 Method = Literal["lora", "full"]
 Optimizer = Literal["adamw", "muon"]
 RewardScale = Literal["group", "batch", "none"]
@@ -217,6 +219,7 @@ class DataSection:
             every sequence counts as full.
         validation_length: The same for the evaluations.
         shards: The number of shards with further training rows. The file begins with their digests.
+        shard_bytes: The size of the largest shard. Storage and downloads are planned with it, so none may exceed it.
         reward_digest: In GRPO, the digest of `Corpus.reward_data`, which only the user has.
     """
 
@@ -225,6 +228,7 @@ class DataSection:
     mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
     validation_length: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
     shards: Annotated[int, Field(ge=0, le=MAX_SHARDS, exclude_if=operator.not_)] = 0
+    shard_bytes: Annotated[int, Field(ge=0, le=2**20, exclude_if=operator.not_)] = 0
     reward_digest: Annotated[Digest | Literal[""], Field(exclude_if=operator.not_)] = ""
 
 
@@ -236,11 +240,6 @@ def loss_check_rows(seq_len: int) -> int:
 def shard_rows(seq_len: int) -> int:
     """Return the number of sequences in a shard."""
     return max(1, SHARD_TOKENS // max(1, seq_len))
-
-
-def shard_bytes(seq_len: int) -> int:
-    """Return the size of a shard, which has a token and a target of 4 bytes for each position."""
-    return 8 * seq_len * shard_rows(seq_len)
 
 
 @with_config(STRICT)
@@ -388,7 +387,7 @@ class TrainingSection(Hyperparameters):
         optimizer: Only local steps can use Muon. See `engine.optim.inner_optimizer`.
         batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
         microbatch_size: The most sequences in one forward pass.
-        bits: Bits for each element of the quantized gradient. With 32 it is not quantized.
+        bits: Bits for each element of the quantized gradient. With 32 it is not quantized. 1 needs local steps.
         activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
             None they are sent in `precision`.
         sampling: The settings of GRPO, or None if the objective does not sample.
@@ -682,6 +681,9 @@ class TrainSpec:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         if training.optimizer == "muon" and not training.has_local_steps:
             problems.append("optimizer is muon; that needs the objective sft, --stages 1 and --local-steps 2 or more")
+        # Signs can make a gradient 16 times as long, so no validity rule could hold it to its clipping bound.
+        if training.bits == 1 and not training.has_local_steps:
+            problems.append("bits is 1; that needs the objective sft, --stages 1 and --local-steps 2 or more")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()
         if self.data.shards and (OBJECTIVES[training.objective].uses_pairs or training.sampling):
             problems.append(f"the data has {self.data.shards} shards; {training.objective} cannot read any")
@@ -767,7 +769,7 @@ def describe_errors(error: ValidationError) -> list[str]:
 
 def merged_bits(bits: GradientBits) -> GradientBits:
     """Return the bit width of a merged update. A mean has more distinct values than its terms, so it gets 4 or more."""
-    return 4 if bits == 2 else bits
+    return 4 if bits < 4 else bits
 
 
 def layers_per_stage(num_layers: int, stages: int) -> tuple[int, ...]:

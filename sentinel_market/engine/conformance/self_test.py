@@ -50,7 +50,7 @@ COMPILE_SECONDS: Final = 3600.0
 """The time limit of a call that may compile all kernels."""
 RUN_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming", "steps/sampling")
 """Tiny steps with dense layers, experts, recurrent layers, 4-bit weights and sampling. All have packed rows."""
-_TESTED_VECTORS: Final = ("operations/", *RUN_VECTORS)
+_TESTED_VECTORS: Final = ("operations/", "device/state of local steps", *RUN_VECTORS)
 
 _MAX_CODE: Final = 2**11 - 1
 _MAX_SQUARED_NORM: Final = 2**24 - 1

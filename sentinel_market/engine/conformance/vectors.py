@@ -36,6 +36,7 @@ from sentinel_market.engine.models.architecture import get_meta_model, stored_na
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.initialization import make_initial_weights, seeded_normals
 from sentinel_market.engine.models.store import add_base_model
+from sentinel_market.engine.optim import state
 from sentinel_market.engine.optim.optimizer import adamw_step_
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
@@ -273,6 +274,13 @@ def _optimizer(device: str = "cpu") -> list[Tensor]:
     return [weights, m, v]
 
 
+def _local_state(device: str = "cpu") -> Iterator[Tensor]:
+    values = _gradient()[:-3].to(device)
+    for encoded in (state.encode_weights(values), state.encode_weights(values, "seed"), state.encode_momentum(values)):
+        yield state.decode_blocks(encoded, values.shape)
+    yield state.decode_bf16(state.encode_bf16(values, "seed"), values.shape)
+
+
 def _merge(device: str = "cpu") -> list[Tensor]:
     contributions = []
     for weight in (5, 7, 11):
@@ -303,8 +311,9 @@ def _rotary_tables() -> Iterator[Tensor]:
 
 _OPTIMIZER: Final[Mapping[str, Callable[..., Iterable[Tensor]]]] = {
     "clipping": _clipping,
-    **{f"quantization to {bits} bits": partial(_quantization, bits) for bits in (8, 4, 2)},
+    **{f"quantization to {bits} bits": partial(_quantization, bits) for bits in (8, 4, 2, 1)},
     "optimizer": _optimizer,
+    "state of local steps": _local_state,
     "merge": _merge,
 }
 _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {

@@ -97,6 +97,7 @@ class Corpus:
         vocabulary: If the sequences are prompts, the tokenizer that decodes their completions.
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
+        shard_bytes: The size of the largest shard. It is stored in the spec, and not in the file.
         read_shard: Returns the rows of the shard with a digest. `steps.inputs.read_corpus` sets it.
         validation_sources: In a mixture, the index of each validation row's source: int64, shape [n].
     """
@@ -106,6 +107,7 @@ class Corpus:
     vocabulary: Vocabulary = NO_VOCABULARY
     reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
+    shard_bytes: int = 0
     read_shard: Callable[[str], Sequences] | None = None
     validation_sources: Tensor | None = None
 

@@ -1,4 +1,4 @@
-"""A deterministic mixture-of-experts forward pass, one expert at a time over frozen, stacked matrices.
+"""A deterministic mixture-of-experts forward pass, one expert at a time over stacked matrices.
 
 The grouped kernels of `transformers` depend on the device and on installed packages, and `peft` adds an adapter to a
 copy of all experts. Here each expert is two ordinary matrix products, and no sum depends on the order in which
@@ -7,7 +7,7 @@ threads finish. So a step repeats bit for bit. In shapes, n counts tokens, and k
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import MethodType
 from typing import Any
 
@@ -43,11 +43,13 @@ def _run_experts(module: Any, hidden_states: Tensor, chosen: Tensor, weights: Te
     order = chosen.flatten().argsort(stable=True)  # [n * k]
     counts = torch.bincount(chosen.flatten(), minlength=experts.num_experts).tolist()
     inputs = hidden_states.index_select(0, order // chosen.shape[1])  # [n * k, D]
+    gate_up = _make_projection(experts, "gate_up_proj", adapters)
+    down = _make_projection(experts, "down_proj", adapters)
     outputs = []
     for index, rows in enumerate(torch.split(inputs, counts)):
         if len(rows):
-            gated = experts._apply_gate(_project(experts, "gate_up_proj", index, rows, adapters=adapters))
-            outputs.append(_project(experts, "down_proj", index, gated, adapters=adapters))
+            gated = experts._apply_gate(gate_up(index, rows))
+            outputs.append(down(index, gated))
     by_token = torch.unflatten(torch.cat(outputs).index_select(0, order.argsort()), 0, chosen.shape)  # [n, k, D]
     return (by_token * weights.unsqueeze(2)).sum(dim=1, dtype=hidden_states.dtype)
 
@@ -65,12 +67,22 @@ def _unwrap(module: Any) -> tuple[Any, dict[str, _Adapter]]:
     return module, adapters
 
 
-def _project(experts: Any, name: str, index: int, inputs: Tensor, *, adapters: Mapping[str, _Adapter]) -> Tensor:
-    """Apply one matrix of one expert, with its bias and its adapter: [rows, in] -> [rows, out]."""
-    outputs = project_expert(experts, name, index, inputs)
-    if experts.has_bias:
-        outputs = outputs + getattr(experts, f"{name}_bias")[index].to(outputs.dtype)
-    if name in adapters:
-        down, up, scale = adapters[name]
-        outputs = outputs + functional.linear(functional.linear(inputs, down[index]), up[index]) * scale
-    return outputs
+def _make_projection(experts: Any, name: str, adapters: Mapping[str, _Adapter]) -> Callable[[int, Tensor], Tensor]:
+    """Return a function that applies one expert's matrix, with its bias and its adapter: [rows, in] -> [rows, out]."""
+    stack = getattr(experts, name)
+    # Indexing a trained stack would give each expert a gradient of the whole stack's size.
+    trained = stack.unbind() if stack.requires_grad else None
+
+    def project(index: int, inputs: Tensor) -> Tensor:
+        if trained is None:
+            outputs = project_expert(experts, name, index, inputs)
+        else:
+            outputs = functional.linear(inputs, trained[index].T if experts.is_transposed else trained[index])
+        if experts.has_bias:
+            outputs = outputs + getattr(experts, f"{name}_bias")[index].to(outputs.dtype)
+        if name in adapters:
+            down, up, scale = adapters[name]
+            outputs = outputs + functional.linear(functional.linear(inputs, down[index]), up[index]) * scale
+        return outputs
+
+    return project

@@ -163,7 +163,7 @@ def parse_config(settings: Mapping[str, Any]) -> Any:
 def declared_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that the configuration class of the family declares."""
     config_class = _get_config_class(settings)
-    # Routers are frozen, so nothing needs their logits for a load-balancing loss.
+    # The load-balancing loss is that of `layers.balancing`, so the model must not add its own.
     kept = _own_fields(config_class) - {"output_router_logits"}
     kept |= {"model_type", "head_dim"}
     kept |= {alias for name, alias in config_class.attribute_map.items() if name in kept}

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Iterator
+from itertools import chain
 
 import blake3
 import numpy as np
@@ -18,6 +20,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from sentinel_market.engine.compute.products import split
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.adapters import TOKEN_ROWS
 from sentinel_market.engine.models.architecture import get_meta_model
@@ -27,6 +30,7 @@ from sentinel_market.engine.models.layout import (
     get_parameter_specs,
     join_parameters,
 )
+from sentinel_market.engine.models.quantized_files import is_transposed
 from sentinel_market.engine.models.store import load_base_weight
 
 _NUM_UNIFORMS = 12
@@ -45,8 +49,11 @@ At width 64, 70 steps gave a validation loss of 2.73 nats with 0.02, 2.70 with 0
 
 def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
     """Return `count` approximately standard normal numbers that depend on (seed, name) only."""
+    return np.concatenate([np.empty(0), *_iter_normals(seed, name, count)])
+
+
+def _iter_normals(seed: int, name: str, count: int) -> Iterator[NDArray[np.float64]]:
     hasher = blake3.blake3(f"sentinel-market/init/v1/{seed}/{name}".encode())
-    variates = np.empty(count, dtype=np.float64)
     for first in range(0, count, _CHUNK):
         length = min(_CHUNK, count - first)
         stream = hasher.digest(length=length * _BYTES_PER_NORMAL, seek=first * _BYTES_PER_NORMAL)
@@ -54,8 +61,7 @@ def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
         sums = uniforms.sum(axis=1, dtype=np.int64)
         # Twice the sum is centred on an integer, so the subtraction is exact. The divisor 2 * 65536 gives each of
         # the twelve terms a range of about 1, so that their sum has a variance of about 1.
-        variates[first : first + length] = (2 * sums - _NUM_UNIFORMS * 65535) / 131072.0
-    return variates
+        yield (2 * sums - _NUM_UNIFORMS * 65535) / 131072.0
 
 
 def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Module) -> float:
@@ -73,41 +79,46 @@ def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Mod
     is_untied_embedding = spec.name == embedding and embedding != head
     if is_untied_embedding:
         return EMBEDDING_STD
-    is_transposed = not isinstance(module, nn.Linear | nn.Embedding)  # GPT-2's Conv1D stores [in, out].
-    fan_in = spec.shape[0] if is_transposed else spec.shape[1]
+    fan_in = spec.shape[-2] if is_transposed(module) else spec.shape[-1]
     std = 1.0 / math.sqrt(fan_in)
-    if spec.name.split(".")[-2] in _RESIDUAL_WRITERS:
+    if spec.name.removesuffix(".weight").split(".")[-1] in _RESIDUAL_WRITERS:
         std /= depth_scale
     return std
 
 
-def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDArray[np.floating] | float:
-    """Return the initial values of one parameter: a flat array, or one number for all its elements."""
+def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> Iterator[Tensor]:
+    """Return the initial values of one parameter in flat chunks, of any floating-point type."""
+    normals = _iter_normals(seed, spec.name, spec.size)
     if ".lora_A." in spec.name:
-        return seeded_normals(seed, spec.name, spec.size) / math.sqrt(3 * spec.shape[1])  # peft has this variance.
+        divisor = math.sqrt(3 * spec.shape[1])  # peft has this variance.
+        return (torch.from_numpy(chunk / divisor) for chunk in normals)
     if ".lora_B." in spec.name:
-        return 0.0  # So training starts at the base model.
+        return _fill(spec, 0.0)  # So training starts at the base model.
     owner, _, kind = spec.name.rpartition(".")
     if kind == TOKEN_ROWS:
         table = load_base_weight(model, f"{owner}.weight")
         rows = table[list(model.trainable_tokens)]
-        return rows.float().numpy().reshape(-1)
+        return _in_chunks(rows)
     if model.is_pretrained:
-        return load_base_weight(model, spec.name).float().numpy().reshape(-1)
+        return _in_chunks(load_base_weight(model, spec.name))
     if kind.endswith("bias"):
-        return 0.0
-    if len(spec.shape) == 3:  # These are stacked experts, or the filters of a convolution.
-        normals = seeded_normals(seed, spec.name, spec.size)
-        if model.initializer_range:
-            return normals * model.initializer_range
-        return normals / math.sqrt(spec.shape[2])
+        return _fill(spec, 0.0)
     # Other parameters, such as the `A_log` of a recurrent layer, start at 1.
-    if kind != "weight":
-        return 1.0
+    if kind != "weight" and not spec.is_hidden_matrix:
+        return _fill(spec, 1.0)
     module = get_meta_model(model).get_submodule(owner)
     if len(spec.shape) == 1 or "Norm" in type(module).__name__:
-        return _neutral_scale(model, module)
-    return seeded_normals(seed, spec.name, spec.size) * _standard_deviation(model, spec, module)
+        return _fill(spec, _neutral_scale(model, module))
+    std = _standard_deviation(model, spec, module)
+    return (torch.from_numpy(chunk * std) for chunk in normals)
+
+
+def _fill(spec: ParameterSpec, value: float) -> Iterator[Tensor]:
+    return (torch.full((part.stop - part.start,), value) for part in split(spec.size, _CHUNK))
+
+
+def _in_chunks(values: Tensor) -> Iterator[Tensor]:
+    return iter(torch.split(values.reshape(-1), _CHUNK))
 
 
 def _neutral_scale(model: ModelSection, module: nn.Module) -> float:
@@ -129,5 +140,5 @@ def make_initial_weights(model: ModelSection, stage: int, num_stages: int, seed:
         DiskError: The disk is full or broken.
     """
     specs = get_parameter_specs(model, stage, num_stages)
-    arrays = (np.full(spec.size, _initial_values(model, spec, seed), np.float32) for spec in specs)
-    return join_parameters(map(torch.from_numpy, arrays))
+    chunks = chain.from_iterable(_initial_values(model, spec, seed) for spec in specs)
+    return join_parameters(chunk.float() for chunk in chunks)

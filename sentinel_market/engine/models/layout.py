@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from sentinel_market.engine.compute.mapped import join_tensors
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec, layers_per_stage
+from sentinel_market.engine.models.adapters import EXPERT_MATRICES
 from sentinel_market.engine.models.architecture import get_layers, get_meta_model
 
 ALIGNMENT: Final = 256
@@ -37,6 +38,7 @@ class ParameterSpec(NamedTuple):
         offset: Its first element in the flat vector.
         decay: Whether weight decay applies.
         is_hidden_matrix: Whether it is the weight of a linear layer other than the head. A LoRA adapter has two.
+            A stack with one matrix for each expert counts too, but a router does not.
         layer: The index of its decoder layer in the whole model, or EMBEDDING or HEAD.
     """
 
@@ -64,6 +66,11 @@ class ParameterSpec(NamedTuple):
         return self.offset + self.padded_size
 
     @property
+    def padding(self) -> slice:
+        """The part of the flat vector between this parameter and the next."""
+        return slice(self.offset + self.size, self.stop)
+
+    @property
     def is_dense_matrix(self) -> bool:
         """Whether it is a matrix of a decoder layer that every token passes through, unlike that of an expert."""
         return self.is_hidden_matrix and self.layer >= 0 and ".experts." not in self.name
@@ -74,7 +81,7 @@ class ParameterSpec(NamedTuple):
 
 
 def join_parameters(parameters: Iterable[Tensor]) -> Tensor:
-    """Return the flat vector [N] of a stage's fp32 parameters.
+    """Return the flat vector [N] of a stage's fp32 parameters, which may be cut at multiples of `ALIGNMENT`.
 
     A large vector is memory-mapped, and read-only. Raises DiskError.
     """
@@ -169,12 +176,13 @@ def get_parameter_specs(model: ModelSection, stage: int, num_stages: int) -> tup
             outer_layer = HEAD
         is_in_two_stages = name == embedding == head and num_stages > 1
         if parameter.requires_grad and not is_in_two_stages:
+            is_expert_stack = name.endswith(EXPERT_MATRICES)
             spec = ParameterSpec(
                 name,
                 tuple(parameter.shape),
                 offset,
-                decay=parameter.ndim >= 2,
-                is_hidden_matrix=name in linear_weights and name != head,
+                decay=parameter.ndim >= 2 and not name.endswith("bias"),  # The biases of experts are stacked.
+                is_hidden_matrix=is_expert_stack or (name in linear_weights and name != head),
                 layer=layer_indices.get(name, outer_layer),
             )
             specs.append(spec)

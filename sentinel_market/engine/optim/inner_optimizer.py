@@ -2,6 +2,7 @@
 
 It starts without any state in each update, so a verifier can replay the update from the weights alone. It runs on the
 device, and its bits depend on the compute class. `torch.optim` would use operations that the portable class lacks.
+Between two steps, the weights and the moments have the small formats of `state`.
 
 Each decoder layer, the embedding and the head is a *parameter group*, whose gradient is clipped on its own.
 So `stages.offloading` can step a layer before the gradients of the earlier layers exist.
@@ -15,16 +16,16 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
 from sentinel_market.engine.compute.chunks import TABLE_CHUNK
-from sentinel_market.engine.compute.mapped import join_tensors
+from sentinel_market.engine.compute.mapped import join_tensors, trim_between
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.layout import EMBEDDING, HEAD, ParameterSpec
+from sentinel_market.engine.optim import state
 from sentinel_market.engine.optim.optimizer import integer_power
 from sentinel_market.engine.values.gradient import clipping_factor
 from sentinel_market.engine.values.precision import DTYPES
@@ -40,20 +41,36 @@ class Chunk(NamedTuple):
 
     Attributes:
         position: Its index among the chunks of the parameter. Only the embedding and the head have several.
-        state: Its weights, followed by its moments.
+        weights: The codes and the scales of its weights.
+        moments: The codes and the scales of Muon's momentum, or AdamW's two moments.
     """
 
     spec: ParameterSpec
     position: int
-    state: Sequence[Tensor]
+    shape: Sequence[int]
+    weights: Sequence[Tensor]
+    moments: Sequence[Tensor]
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """All tensors of its state."""
+        return [*self.weights, *self.moments]
+
+    def decode(self) -> Tensor:
+        """Return its weights as a new fp32 tensor."""
+        return state.decode_blocks(self.weights, self.shape)
+
+    def decode_into(self, parameter: Tensor) -> None:
+        """Write its weights into their part of a tensor that has the whole parameter's shape."""
+        _split(self.spec, parameter.detach())[self.position].copy_(self.decode())
 
 
 class InnerOptimizer:
-    """Clips the gradients of the trained parameters, and applies them.
+    """Clips the gradients of the trained parameters, and applies them to its own, rounded copy of the weights.
 
     Args:
         parameters: The tensors that get the gradients.
-        weights: The tensors that hold the weights, if the parameters do not. The moments are on the same device.
+        weights: The tensors that hold the first weights, if the parameters do not. The state is on the same device.
     """
 
     def __init__(
@@ -62,18 +79,20 @@ class InnerOptimizer:
         config: TrainingConfig,
         weights: dict[ParameterSpec, Tensor] | None = None,
     ) -> None:
-        self.weights = weights or parameters
         self._parameters = parameters
         self._config = config
         self._num_steps = 0
         self._lr = 0.0
-        self._saved: list[tuple[Tensor, Tensor]] = []  # Each saved tensor, and its values on the disk.
-        self._moments: dict[ParameterSpec, list[Tensor]] = {}
+        self._saved: list[tuple[Tensor, torch.Size, Tensor]] = []  # Each saved tensor, its shape, and its bytes.
+        self.chunks: list[Chunk] = []
         self._groups: dict[int, list[ParameterSpec]] = defaultdict(list)
-        for spec, weight in self.weights.items():
-            num_moments = 1 if self._uses_muon(spec) else 2
-            self._moments[spec] = [torch.zeros_like(weight) for _ in range(num_moments)]
+        weights = weights or parameters
+        for spec, weight in zip(weights, trim_between(weights.values()), strict=True):
             self._groups[spec.layer].append(spec)
+            for position, part in enumerate(trim_between(_split(spec, weight.detach()))):
+                encoded = state.encode_weights(part)
+                moments = state.make_moments(encoded, uses_muon=self._uses_muon(spec))
+                self.chunks.append(Chunk(spec, position, part.shape, encoded, moments))
 
     def start_step(self, lr: float) -> None:
         """Begin a step with this learning rate. `step_all_groups`, or `step_group` for each group, completes it."""
@@ -81,7 +100,7 @@ class InnerOptimizer:
         self._lr = lr
 
     def step_all_groups(self) -> float:
-        """Step the groups in the order of the backward pass, and return the norm of the whole gradient.
+        """Step the groups in the order of the backward pass, set the parameters, and return the gradient's norm.
 
         Raises:
             NonFiniteError: See `step_group`. The groups before the failing one have been stepped, as in a streamed
@@ -90,16 +109,17 @@ class InnerOptimizer:
         norms = []
         for layer in reversed(self._groups):
             norms.append(self.step_group(layer, self.list_chunks(layer)))
-        return math.hypot(*norms)
+        self.set_parameters()
+        return join_norms(norms)
+
+    def set_parameters(self) -> None:
+        """Give the parameters the current weights. They must be resident."""
+        for chunk in self.chunks:
+            chunk.decode_into(self._parameters[chunk.spec])
 
     def list_chunks(self, layer: int) -> list[Chunk]:
-        """Return the chunks of the group with this `ParameterSpec.layer`. They are views of the optimizer's state."""
-        chunks = []
-        for spec in self._groups.get(layer, ()):
-            parts = [_split(spec, tensor.detach()) for tensor in (self.weights[spec], *self._moments[spec])]
-            for position, state in enumerate(zip(*parts, strict=True)):
-                chunks.append(Chunk(spec, position, state))
-        return chunks
+        """Return the chunks of the group with this `ParameterSpec.layer`. They hold the optimizer's own state."""
+        return [chunk for chunk in self.chunks if chunk.spec.layer == layer]
 
     def step_group(self, layer: int, chunks: Iterable[Chunk]) -> float:
         """Apply the gradients of a group to its chunks, and clear them. Return their norm before clipping.
@@ -120,41 +140,51 @@ class InnerOptimizer:
         squares = [(part * part).sum() for parts in gradients.values() for part in parts]
         norm = math.sqrt(math.fsum(map(float, squares)))
         factor = clipping_factor(norm, self._config.clipping_bound(len(self._groups)))
-        for spec, position, (weight, *moments) in chunks:
-            if spec not in gradients:
-                continue
-            if spec.decay:
-                weight.mul_(1.0 - self._lr * self._config.weight_decay)
-            compute_step = self._muon_step if self._uses_muon(spec) else self._adamw_step
-            weight.sub_(compute_step(gradients[spec][position] * factor, moments, self._lr))
+        for chunk in chunks:
+            if chunk.spec in gradients:
+                # The norm differs between replicas and between rounds, so their rounding errors are independent.
+                seed = f"{norm.hex()}/{self._num_steps}/{chunk.spec.offset}/{chunk.position}"
+                self._step_chunk(chunk, gradients[chunk.spec][chunk.position] * factor, seed)
         return norm
+
+    def _step_chunk(self, chunk: Chunk, grad: Tensor, seed: str) -> None:
+        if self._uses_muon(chunk.spec):
+            step = self._muon_step(grad, chunk.moments, self._lr)
+        else:
+            step = self._adamw_step(grad, chunk.moments, self._lr, seed)
+        weights = chunk.decode()
+        if chunk.spec.decay:
+            weights.mul_(1.0 - self._lr * self._config.weight_decay)
+        _store(chunk.weights, state.encode_weights(weights.sub_(step), seed))
 
     def save_to_disk(self) -> None:
         """Move the weights and the moments into a file, unless they are there already. Raises DiskError."""
         if self._saved:
             return
-        state = [*self.weights.values(), *chain.from_iterable(self._moments.values())]
-        parts = torch.split(join_tensors(state), [tensor.numel() for tensor in state])
-        for tensor, part in zip(state, parts, strict=True):
-            self._saved.append((tensor, part.view(tensor.shape)))
-            if not tensor.requires_grad:  # The model goes on using its parameters.
-                tensor.data = tensor.new_empty(0)
+        tensors = [tensor for chunk in self.chunks for tensor in chunk.tensors]
+        parts = torch.split(join_tensors(tensors, torch.uint8), [tensor.nbytes for tensor in tensors])
+        for tensor, part in zip(tensors, parts, strict=True):
+            self._saved.append((tensor, tensor.shape, part))
+            tensor.data = tensor.new_empty(0)
 
-    def restore(self) -> None:
-        """Put back what `save_to_disk` has saved, if anything."""
-        for tensor, values in self._saved:
-            tensor.data = values.to(tensor.device, copy=True)
+    def restore(self) -> bool:
+        """Put back what `save_to_disk` has saved, and return whether there was anything."""
+        was_saved = bool(self._saved)
+        for tensor, shape, part in self._saved:
+            tensor.data = part.view(tensor.dtype).view(shape).to(tensor.device, copy=True)
         self._saved.clear()
+        return was_saved
 
     def _uses_muon(self, spec: ParameterSpec) -> bool:
         return self._config.optimizer == "muon" and spec.is_hidden_matrix
 
-    def _adamw_step(self, grad: Tensor, moments: Sequence[Tensor], lr: float) -> Tensor:
+    def _adamw_step(self, grad: Tensor, moments: Sequence[Tensor], lr: float, seed: str) -> Tensor:
         """Update both moments, and return what to subtract from the weights. This overwrites `grad`."""
         config = self._config
-        m, v = moments
+        m, v = (state.decode_bf16(moment, grad.shape) for moment in moments)
         m.mul_(config.beta1).add_(grad * (1.0 - config.beta1))
         v.mul_(config.beta2).add_(grad.mul_(grad).mul_(1.0 - config.beta2))
+        _store(moments, [state.encode_bf16(m, f"{seed}/m"), state.encode_bf16(v, f"{seed}/v")])
         correction1 = 1.0 - integer_power(config.beta1, self._num_steps)
         correction2 = 1.0 - integer_power(config.beta2, self._num_steps)
         denominator = (v * (1.0 / correction2)).sqrt().add_(config.eps)
@@ -163,11 +193,24 @@ class InnerOptimizer:
     def _muon_step(self, grad: Tensor, moments: Sequence[Tensor], lr: float) -> Tensor:
         """Update the Nesterov momentum, and return what to subtract from the weights. This overwrites `grad`."""
         config = self._config
-        [momentum] = moments
+        momentum = state.decode_blocks(moments, grad.shape)
         momentum.mul_(config.beta1).add_(grad)
-        direction = orthogonalize(grad.add_(momentum * config.beta1), config)
+        _store(moments, state.encode_momentum(momentum))
+        grad.add_(momentum * config.beta1)
+        del momentum  # The products need its memory.
+        direction = orthogonalize(grad, config)
         # The elements of an orthogonal matrix have a root mean square of 1 / sqrt(its longer side).
-        return direction.mul_(lr * _MUON_RMS * math.sqrt(max(grad.shape)))
+        return direction.mul_(lr * _MUON_RMS * math.sqrt(max(grad.shape[-2:])))
+
+
+def join_norms(norms: Iterable[float]) -> float:
+    """Return the norm of all groups together. The last bit of `math.hypot` may depend on Python's version."""
+    return math.sqrt(math.fsum(norm * norm for norm in norms))
+
+
+def _store(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    for target, value in zip(targets, values, strict=True):
+        target.copy_(value)
 
 
 def _split(spec: ParameterSpec, tensor: Tensor) -> Sequence[Tensor]:
@@ -180,15 +223,16 @@ def orthogonalize(matrix: Tensor, config: TrainingConfig) -> Tensor:
     """Return an fp32 matrix with the same singular vectors, whose singular values are near 1 unless they were tiny.
 
     This is the Newton-Schulz iteration, with products in `config.precision`. A matrix of zeros stays zero.
+    In a stack of experts [E, rows, columns], each matrix is orthogonalized on its own.
     """
-    rows, columns = matrix.shape
+    rows, columns = matrix.shape[-2:]
     if rows > columns:  # The transpose has the smaller Gram matrix.
-        return orthogonalize(matrix.T, config).T
+        return orthogonalize(matrix.mT, config).mT
     # The iteration needs singular values of at most 1, and none exceeds the Frobenius norm.
-    norm = (matrix * matrix).sum().sqrt()
+    norm = (matrix * matrix).sum(dim=(-2, -1), keepdim=True).sqrt()
     x = (matrix / (norm + config.eps)).to(DTYPES[config.precision])
     a, b, c = _NEWTON_SCHULZ_COEFFICIENTS
     for _ in range(_NEWTON_SCHULZ_STEPS):
-        gram = x @ x.T
+        gram = x @ x.mT
         x = a * x + (b * gram + c * (gram @ gram)) @ x
     return x.float()

@@ -17,7 +17,7 @@ from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.models.adapters import get_experts
+from sentinel_market.engine.layers.balancing import get_balancing_coefficient
 from sentinel_market.engine.models.architecture import (
     get_layers,
     get_meta_model,
@@ -56,6 +56,9 @@ def require_trainable_spec(spec: TrainSpec) -> None:
 def require_trainable(model: ModelSection, stages: int) -> None:
     """Raise ConfigError unless the model can be built, computed and cut into this many pipeline stages."""
     require_valid_architecture(model)
+    coefficient = get_balancing_coefficient(model)
+    if not 0 <= coefficient <= 1:
+        raise ConfigError(f"{model.name} has router_aux_loss_coef = {coefficient!r:.40}; it must be from 0 to 1")
     problem = _try_step(shrink_model(model), portable=False, trains_vectors=True)
     if problem:
         raise ConfigError(f"{model.name} cannot compute {problem} in its config.json; choose another model")
@@ -75,15 +78,15 @@ def require_trainable(model: ModelSection, stages: int) -> None:
 
 
 def require_full_training(model: ModelSection, *, pretrained: bool) -> None:
-    """Raise ConfigError if the model has routers, or the constant scales of Gemma 4. Both must stay frozen."""
+    """Raise ConfigError if the model has the constant scales of Gemma 4, which must stay frozen."""
     layers = get_layers(get_meta_model(model))
-    if not get_experts(layers) and not hasattr(layers[0], "layer_scalar"):
+    if not hasattr(layers[0], "layer_scalar"):
         return
     if pretrained:
         raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
     raise ConfigError(
-        f"{model.name} has no weights, and mixture-of-experts models and Gemma 4 cannot be pretrained here; "
-        "choose a dense architecture such as llama or qwen3, or fine-tune a published model"
+        f"{model.name} has no weights, and Gemma 4 cannot be pretrained here; "
+        "choose an architecture such as llama or qwen3_moe, or fine-tune a published model"
     )
 
 

@@ -20,6 +20,7 @@ from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import position_ids, token_ids
 from sentinel_market.engine.layers.attention import use_own_attention
+from sentinel_market.engine.layers.balancing import LoadBalancer
 from sentinel_market.engine.layers.base_weights.layers import decode_on_use, split_head, use_exact_products
 from sentinel_market.engine.layers.base_weights.loading import load_frozen, scale_names
 from sentinel_market.engine.layers.experts import run_experts_in_order
@@ -109,6 +110,7 @@ class StageModel(nn.Module, Stage):
             split_head(self.transformer)
         use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
         run_experts_in_order(self.transformer)
+        self._balancer = LoadBalancer(section, self.transformer)
         use_token_rows(self.transformer, section.trainable_tokens, self.device)
         self.to(self.device)
         self.eval()
@@ -237,6 +239,7 @@ class StageModel(nn.Module, Stage):
     def _start_local_step(self, lr: float, config: TrainingConfig) -> InnerOptimizer:
         if self._inner_optimizer is None:
             self._inner_optimizer = InnerOptimizer(self._trained, config, self._weights)
+            self._weights = self._trained  # The optimizer has its own copy, so this frees a loaded vector.
         self._inner_optimizer.start_step(lr)
         return self._inner_optimizer
 
@@ -280,7 +283,8 @@ class StageModel(nn.Module, Stage):
         """Run a batch, and accumulate the gradient of at least this layer."""
         parameters = [parameter for spec, parameter in self._trained.items() if spec.layer == layer]
         for microbatch in batch.microbatches:
-            with self._arithmetic(), torch.enable_grad():
+            balancing = self._balancer.balancing(microbatch.targets, batch.num_targets)
+            with self._arithmetic(), torch.enable_grad(), balancing:
                 with autocast(self.device, config.precision):
                     losses = self._compute_result(self._prepare(microbatch, None)[0], config)
                 torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
@@ -302,11 +306,15 @@ class StageModel(nn.Module, Stage):
             raise RuntimeError("no local steps are paused")
         self._inner_optimizer = self._paused_optimizer
         self._paused_optimizer = None
-        self._weights = self._inner_optimizer.weights
+        self._weights = self._trained
         self._clear_passes()
-        self._inner_optimizer.restore()
+        was_saved = self._inner_optimizer.restore()
+        if was_saved and not self._steps_on_host:
+            self._inner_optimizer.set_parameters()
 
     def read_weights(self) -> Tensor:
+        if self._inner_optimizer is not None:
+            return join_parameters(chunk.decode() for chunk in self._inner_optimizer.chunks)
         return join_parameters(self._weights[spec] for spec in self.specs)
 
     def sample(
@@ -354,7 +362,7 @@ class StageModel(nn.Module, Stage):
         self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None
     ) -> MicrobatchOutput:
         """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
-        with self._arithmetic():
+        with self._arithmetic(), self._balancer.balancing(microbatch.targets, num_targets):
             is_forward_only = not self.is_last and microbatch.output_gradient is None
             # Only a training pass has `num_targets`, and only its graph is worth keeping for a backward pass.
             if is_forward_only and num_targets is not None and self.max_kept:

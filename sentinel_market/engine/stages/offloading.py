@@ -13,16 +13,15 @@ Large Language Models with Limited Resources" (LOMO), https://arxiv.org/abs/2306
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 
 import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.models.layout import EMBEDDING, HEAD, embedding_and_head_names
-from sentinel_market.engine.optim.inner_optimizer import Chunk, InnerOptimizer
+from sentinel_market.engine.models.layout import EMBEDDING, HEAD, ParameterSpec, embedding_and_head_names
+from sentinel_market.engine.optim.inner_optimizer import Chunk, InnerOptimizer, join_norms
 from sentinel_market.engine.stages.streaming import Pass, StreamedStage
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
@@ -33,7 +32,7 @@ class OffloadedStage(StreamedStage):
     """The whole model, of which the device holds two layers at a time. The embedding and the head count as layers.
 
     `run_microbatches` stops after the backward pass of the head, and `step_locally` does the rest of the step.
-    The vector of `load_weights` is never written to, and is copied only by the first step.
+    The vector of `load_weights` is never written to. After the first step, the layers come from the optimizer.
     """
 
     _steps_on_host = True
@@ -45,15 +44,49 @@ class OffloadedStage(StreamedStage):
         self._weights = {spec: spec.view(weights) for spec in self.specs}
         release_free_memory()
 
-    def _load_layer(self, index: int) -> dict[Tensor, Tensor]:
+    def _list_specs(self, index: int) -> list[ParameterSpec]:
+        """Return the parameters with which a layer computes. A tied head is the embedding's parameter."""
         _, head = embedding_and_head_names(self.section)
-        # A tied head is the embedding's parameter.
-        specs = [spec for spec in self.specs if spec.layer == index or (index == HEAD and spec.name == head)]
-        return {self._trained[spec]: self._copier.to_device(self._weights[spec]) for spec in specs}
+        return [spec for spec in self.specs if spec.layer == index or (index == HEAD and spec.name == head)]
+
+    def _load_layer(self, index: int) -> dict[Tensor, Tensor]:
+        return self._load_weights_of(index, self._weights)
+
+    def _load_weights_of(self, index: int, weights: dict[ParameterSpec, Tensor]) -> dict[Tensor, Tensor]:
+        return {self._trained[spec]: self._copier.to_device(weights[spec]) for spec in self._list_specs(index)}
+
+    def _stream(self, indices: Sequence[int], passes: Sequence[Pass] = ()) -> Generator[int]:
+        optimizer = self._inner_optimizer
+        if optimizer is None:
+            yield from super()._stream(indices, passes)
+            return
+
+        def load(index: int) -> list[Chunk]:
+            self._load_inputs(index, passes)
+            specs = self._list_specs(index)
+            return [self._load_chunk(chunk._replace(moments=())) for chunk in optimizer.chunks if chunk.spec in specs]
+
+        with closing(self._copier.prefetch(load, indices)) as layers:
+            for index, chunks in zip(indices, layers, strict=True):
+                with self._holding(self._decode(chunks)):
+                    self._copier.synchronize()
+                    chunks.clear()
+                    yield index
+
+    def _decode(self, chunks: Sequence[Chunk]) -> dict[Tensor, Tensor]:
+        """Return the fp32 value of each parameter, given all its chunks on the device."""
+        values: dict[Tensor, Tensor] = {}
+        for chunk in chunks:
+            parameter = self._trained[chunk.spec]
+            if chunk.position == 0:
+                values[parameter] = torch.empty(chunk.spec.shape, device=self.device)
+            chunk.decode_into(values[parameter])
+        return values
 
     def _run_group(
         self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
+        self._num_targets = num_targets  # The backward pass in `step_locally` needs it too.
         prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
         passes, outputs = [], []
         with closing(self._stream([EMBEDDING, *self._own_layers, HEAD])) as layers:
@@ -69,6 +102,10 @@ class OffloadedStage(StreamedStage):
             self._kept += passes
         return outputs
 
+    def _run_layer(self, index: int, state: Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
+        with self._balancer.balancing(state.microbatch.targets, self._num_targets):
+            return super()._run_layer(index, state, hidden, config)
+
     def _backward_head(self, state: Pass, result: Tensor, gradient: Tensor) -> None:
         """Accumulate the head's gradient at once. It is as large as the head, so a pass cannot keep its own copy."""
         torch.autograd.backward(result, gradient)
@@ -77,30 +114,40 @@ class OffloadedStage(StreamedStage):
         state.hidden.grad = None
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
-        if self._inner_optimizer is None:
-            self._weights = {spec: weight.clone() for spec, weight in self._weights.items()}
+        loaded = self._weights if self._inner_optimizer is None else None
         optimizer = self._start_local_step(lr, config)
         passes, self._kept = self._kept, []
         with self._arithmetic():
             norms = [self._step_in_chunks(optimizer, HEAD)]
-            norms += self._step_layers(optimizer, passes, config)
+            norms += self._step_layers(optimizer, passes, config, loaded=loaded)
             self._backward_embedding(passes)
             norms.append(self._step_in_chunks(optimizer, EMBEDDING))
-        return math.hypot(*norms)
+        return join_norms(norms)
 
-    def _step_layers(self, optimizer: InnerOptimizer, passes: Sequence[Pass], config: TrainingConfig) -> list[float]:
-        """Run the backward pass and the optimizer in each layer, from the last. Return the norm of each gradient."""
+    def _step_layers(
+        self,
+        optimizer: InnerOptimizer,
+        passes: Sequence[Pass],
+        config: TrainingConfig,
+        *,
+        loaded: dict[ParameterSpec, Tensor] | None,
+    ) -> list[float]:
+        """Run the backward pass and the optimizer in each layer, from the last. Return the norm of each gradient.
 
-        def load(index: int) -> list[Chunk]:
+        Args:
+            loaded: In the first step, the weights of its forward pass, which are not rounded yet.
+        """
+
+        def load(index: int) -> tuple[dict[Tensor, Tensor], list[Chunk]]:
             self._load_inputs(index, passes)
-            return [self._load_chunk(chunk) for chunk in optimizer.list_chunks(index)]
+            values = self._load_weights_of(index, loaded) if loaded else {}
+            return values, [self._load_chunk(chunk) for chunk in optimizer.list_chunks(index)]
 
         norms = []
         indices = self._own_layers[::-1]
         with closing(self._copier.prefetch(load, indices)) as layers:
-            for index, chunks in zip(indices, layers, strict=True):
-                # The first tensor of a chunk's state is the weight.
-                with self._holding({self._trained[chunk.spec]: chunk.state[0] for chunk in chunks}):
+            for index, (values, chunks) in zip(indices, layers, strict=True):
+                with self._holding(values or self._decode(chunks)):
                     for state in passes:
                         self._backward_layer(index, state, config)
                     norms.append(optimizer.step_group(index, self._write_back(optimizer.list_chunks(index), chunks)))
@@ -114,13 +161,15 @@ class OffloadedStage(StreamedStage):
             return optimizer.step_group(layer, self._write_back(on_host, chunks))
 
     def _load_chunk(self, chunk: Chunk) -> Chunk:
-        return chunk._replace(state=[self._copier.to_device(tensor) for tensor in chunk.state])
+        weights = [self._copier.to_device(tensor) for tensor in chunk.weights]
+        moments = [self._copier.to_device(tensor) for tensor in chunk.moments]
+        return chunk._replace(weights=weights, moments=moments)
 
     def _write_back(self, on_host: Sequence[Chunk], on_device: Iterable[Chunk]) -> Iterator[Chunk]:
         """Yield each chunk on the device, and write it to the host once the caller has stepped it."""
         for target, chunk in zip(on_host, on_device, strict=True):
             yield chunk
-            for tensors in zip(target.state, chunk.state, strict=True):
+            for tensors in zip(target.tensors, chunk.tensors, strict=True):
                 self._copier.write(*tensors)
 
     def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:

@@ -79,6 +79,10 @@ class Checkpoint:
         """Return the digest of `to_bytes`, without building the file."""
         return digest_blob(*self.to_parts())
 
+    def digest_weights(self) -> str:
+        """Return the digest of the weights alone, as `CheckpointManifest.weights` names it."""
+        return digest_blob(to_buffer(self.weights))
+
     def to_bytes(self) -> Blob:
         """Return the state as a safetensors file. Only with local steps can the result be memory-mapped."""
         parts = self.to_parts()
@@ -102,10 +106,15 @@ class Checkpoint:
         if make_header(tensors)[0] not in (_make_header(size, size), _make_header(size, 0)):
             raise MalformedError("the tensors are not those of a checkpoint")
         state = cls(step=int(tensors.pop("step")), **tensors)
-        are_finite = all(is_finite(vector) for vector in tensors.values() if len(vector))
-        if not are_finite or not 0 <= state.step <= _MAX_STEP or state.second_moment.numpy().min(initial=0) < 0:
-            raise MalformedError("the checkpoint contains NaN or Inf, or its step or second moment is out of range")
+        state.require_valid()
         return state
+
+    def require_valid(self) -> None:
+        """Raise MalformedError unless training can continue from these values."""
+        vectors = [getattr(self, name) for name in _VECTORS]
+        are_finite = all(is_finite(vector) for vector in vectors if len(vector))
+        if not are_finite or not 0 <= self.step <= _MAX_STEP or self.second_moment.numpy().min(initial=0) < 0:
+            raise MalformedError("the checkpoint contains NaN or Inf, or its step or second moment is out of range")
 
 
 def checkpoint_file_bytes(size: int) -> int:

@@ -57,7 +57,9 @@ def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corp
         raise ConfigError("it asks for a validation loss, and its data has no validation set")
     if not corpus.shards:
         return corpus
-    read_shard = make_shard_reader(fetch or open_local_shards(corpus), seq_len=seq_len, vocab_size=vocab_size)
+    corpus = replace(corpus, shard_bytes=spec.data.shard_bytes)
+    fetch = fetch or open_local_shards(corpus)
+    read_shard = make_shard_reader(fetch, seq_len=seq_len, vocab_size=vocab_size, max_bytes=corpus.shard_bytes)
     return replace(corpus, read_shard=read_shard)
 
 

@@ -113,7 +113,8 @@ def merge_round(
         NonFiniteError: The mean or the state overflows.
         DiskError: The disk is full or broken.
     """
-    update = merge_updates(contributions, config, model.size, device=checkpoint.weights.device)
+    paddings = [spec.padding for spec in model.specs if spec.padded_size > spec.size]
+    update = merge_updates(contributions, config, model.size, paddings=paddings, device=checkpoint.weights.device)
     state = apply_merged(model, checkpoint, update, config=config, steps=steps)
     if not config.has_local_steps or common_rows is None:
         return Merge(update, state)
@@ -139,7 +140,7 @@ def merge_round(
     del state, update  # The search below needs their memory.
 
     def merge_only(kept: frozenset[int], *, clears_momentum: bool) -> Merge:
-        update = merge_updates(contributions, config, model.size, kept=kept)
+        update = merge_updates(contributions, config, model.size, paddings=paddings, kept=kept)
         state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
         return Merge(update, state, clears_momentum=clears_momentum)
 
@@ -224,6 +225,7 @@ def merge_updates(
     config: TrainingConfig,
     size: int,
     *,
+    paddings: Sequence[slice] = (),
     kept: Collection[int] | None = None,
     device: torch.device | str = "cpu",
 ) -> QuantizedGradient:
@@ -232,6 +234,7 @@ def merge_updates(
     The host quantizes each chunk of the mean as soon as it is summed, so the whole mean never exists there.
 
     Args:
+        paddings: The parts between the parameters. The mean is zero there, although an update of 1 bit is not.
         kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
             a false update would otherwise gain weight when others are left out.
         device: The device of the updates, on which they are merged. It changes no bit.
@@ -254,6 +257,9 @@ def merge_updates(
                 values = values.clip(-limit, limit)
             values *= factors[index]
             total += values
+        for padding in paddings:
+            if part.start <= padding.start < part.stop:
+                total[padding.start - part.start : padding.stop - part.start] = 0
         return torch.as_tensor(total)
 
     if is_cpu(str(device)):

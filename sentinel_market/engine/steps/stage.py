@@ -20,6 +20,7 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import ParameterSpec, embedding_and_head_names
 from sentinel_market.engine.models.tensor_names import published_shapes
+from sentinel_market.engine.optim.state import round_weights
 from sentinel_market.engine.steps.episodes import MakeResponder, NextParts, no_responder, play_episodes
 from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.engine.values.batches import Batch, Microbatch
@@ -165,13 +166,13 @@ class Stage(StageLayout, ABC):
     def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
         """Return `weights`, from before the local steps, minus the current weights: fp32, shape [N].
 
+        The steps have started from rounded weights. So `weights` are rounded here too, and that error cancels.
         An element that is too large to quantize is clamped. The merge clamps every element far more tightly.
         """
-        before = weights.numpy()
         after = self.read_weights().numpy()
 
         def subtract_chunk(part: slice) -> Tensor:
-            difference = before[part] - after[part]
+            difference = round_weights(weights[part]).numpy() - after[part]
             return torch.from_numpy(difference.clip(-MAX_ELEMENT, MAX_ELEMENT))
 
         return make_vector(subtract_chunk, self.size)

@@ -8,10 +8,12 @@ The batches and outputs of these functions hold the tensors between pipeline sta
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
+import blake3
 import torch
 from torch import Tensor
 
@@ -112,8 +114,9 @@ def compute_update(
         RewardError: A reward or the environment has failed.
     """
     _load(model, weights, batch)
+    norms: list[float] = []
     if batch.local_steps is not None:
-        update = _run_local_steps(model, batch.local_steps, config, after_local_step)
+        update, norms = _run_local_steps(model, batch.local_steps, config, after_local_step)
         gradient = model.compute_pseudo_gradient(weights)
         quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
     else:
@@ -129,18 +132,24 @@ def compute_update(
     # 32 bits, which has no scales, and for a gradient of zeros, whose scales are all zero.
     has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
     secret = digest_block_sums(gradient) if has_secret else None
+    if secret and norms:
+        # At a small learning rate, the local weights move by so few codes that an update can reveal the exact
+        # pseudo-gradient. It doesn't reveal the norms of the steps' gradients.
+        secret = blake3.blake3(secret + struct.pack(f"<{len(norms)}d", *norms)).digest()
     return replace(update, gradient=quantized, secret=secret)
 
 
-def _run_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback) -> Update:
-    """Take the local steps, and return their update without its pseudo-gradient."""
+def _run_local_steps(
+    model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback
+) -> tuple[Update, list[float]]:
+    """Take the local steps, and return their update without its pseudo-gradient, and the norm of each gradient."""
     losses, norms = [], []
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
         losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
         norms.append(model.step_locally(lr, config))
         if after_step(losses[-1]):
             break
-    return Update((), None, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
+    return Update((), None, grad_norm=fmean(norms), step_losses=torch.tensor(losses)), norms
 
 
 def compute_gradient(

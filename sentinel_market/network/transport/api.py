@@ -28,6 +28,13 @@ KEEP_ALIVE_SECONDS: Final = 75
 MAX_SPEED_TEST_BYTES: Final = 4 << 20
 MIN_BYTES_PER_SECOND: Final = 16 * 1024
 """The minimum average throughput, below which both sides abort a transfer."""
+MIN_PART_BYTES: Final = 2 << 20
+"""A part of an upload has at least this size, unless it closes a gap."""
+MAX_PART_BYTES: Final = 32 << 20
+KEEP_PARTS_SECONDS: Final = 86_400
+"""An unfinished upload or download is deleted once it has been idle this long."""
+JOIN_WAIT_SECONDS: Final = 20
+"""A request that completes an upload waits at most this long while the parts are joined."""
 MAX_PAGE_MESSAGES: Final = 512
 MAX_PAGE_BYTES: Final = 2 * MAX_MESSAGE_BYTES + 4096
 """The size limit of a `FeedResponse`. Quoting can double the text of a message."""
@@ -88,6 +95,25 @@ class Health(JsonModel):
     """The response of a coordinator that can read the chain and its storage."""
 
     ok: bool
+
+
+class UploadState(JsonModel):
+    """The state of a multipart upload. If it neither lacks bytes nor is stored, its parts still have to be joined.
+
+    Attributes:
+        start: The offset of the first missing byte.
+        stop: The offset at which that gap ends. It equals `start` if nothing is missing.
+        is_stored: Whether the upload is finished.
+    """
+
+    start: Annotated[int, Field(ge=0, lt=2**53)]
+    stop: Annotated[int, Field(ge=0, lt=2**53)]
+    is_stored: bool = False
+
+    @property
+    def lacks_bytes(self) -> bool:
+        """Whether a part has to be sent."""
+        return self.start < self.stop
 
 
 class ReportedJobs(JsonModel):

@@ -9,7 +9,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
@@ -22,6 +22,7 @@ from sentinel_market.network.transport.api import (
     MAX_REPORTED_JOBS,
     MAX_STATUS_BYTES,
     MAX_WAIT_SECONDS,
+    MIN_PART_BYTES,
     TOKEN_SECONDS,
     UNKNOWN_BLOCK,
     FaucetRequest,
@@ -29,8 +30,12 @@ from sentinel_market.network.transport.api import (
     ReportedJobs,
     sign_access_token,
 )
-from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient, Response
+from sentinel_market.network.transport.downloads import Download, Wanted
+from sentinel_market.network.transport.http import HttpClient, Response, Sink
+from sentinel_market.network.transport.partial import PartialDownload
 from sentinel_market.network.transport.tls import client_context
+from sentinel_market.network.transport.transfer import Attempts, Progress
+from sentinel_market.network.transport.uploads import PartSizer, Upload
 from sentinel_market.protocol.history import AccountDrops, AccountLatePay, AuditTotals, Drop, MarketAudits, Pace
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
@@ -59,8 +64,6 @@ log = logging.getLogger(__name__)
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
 """The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
-_COMMIT_BYTES_PER_SECOND: Final = 20e6
-"""Before it answers an upload, the coordinator flushes the blob to its disk or sends it to S3, at least this fast."""
 _COPY_SECONDS: Final = 600
 """The extra timeout of a request for which the store copies a checkpoint."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
@@ -119,26 +122,6 @@ def _warn_of_clock(offset: str) -> None:
     )
 
 
-@lru_cache(maxsize=1)
-def _warn_of_store(url: str) -> None:
-    """Log a failure of the store once for all clients of this process."""
-    log.warning(
-        "A download from the network's store at %s has failed. The coordinator sends such blobs itself, which is "
-        "slower. Check that this machine reaches the store, and that its join line is the current one.",
-        url,
-    )
-
-
-def _download(store: HttpClient, url: str, digest: str, *, max_bytes: int, pause: Callable[[int], None]) -> Blob:
-    """Download a blob from a presigned URL, without sending the access token. Raises NETWORK_ERRORS."""
-    if not url.startswith(f"{store.url}/"):
-        raise ConnectionError("the redirect leads to another server")
-    body = store.send("GET", url.removeprefix(store.url), headers={}, max_bytes=max_bytes, pause=pause).blob
-    if body is None or digest_blob(body) != digest:
-        raise ConnectionError("the store has not sent the blob")
-    return body
-
-
 def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
     """Parse a job file, and compare it with the job's terms on the chain. The caller must check its digest.
 
@@ -164,8 +147,9 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
 class CoordinatorClient:
     """A thread-safe client of the coordinator's HTTP API.
 
-    Each method raises CoordinatorUnavailableError or its subclass RequestRefusedError. No method retries, because
-    only its caller knows how long a retry is useful.
+    Each method raises CoordinatorUnavailableError or its subclass RequestRefusedError. The transfer of a blob goes on
+    after a cut while it makes progress, and a later call resumes it, even in another process. No method waits for an
+    outage to end, because only its caller knows how long that is useful.
 
     Args:
         domain: The chain and the contracts for which the access tokens are valid.
@@ -176,7 +160,7 @@ class CoordinatorClient:
         timeout: The idle timeout, in seconds.
 
     Attributes:
-        on_transfer: A callback that gets the size of each chunk of a blob that is sent or received.
+        on_transfer: A callback that gets the bytes by which a blob's transfer advances. Without it, progress is logged.
     """
 
     def __init__(
@@ -196,6 +180,8 @@ class CoordinatorClient:
         self.url = self._http.url
         self.on_transfer: Callable[[int], None] | None = None
         self._uplink = self._downlink = Throttle()
+        self._part_sizer = PartSizer()
+        self._timeout = timeout
         self._domain = domain
         self._key = key
         self._account = account
@@ -223,26 +209,34 @@ class CoordinatorClient:
     def put_blob(
         self, job_id: str, data: Blob, *, pause: Callable[[], None] | None = None, is_evidence: bool = False
     ) -> str:
-        """Upload a blob, and return its digest.
+        """Upload a blob, in parts if it is large, and return its digest.
 
         Args:
             pause: It is called between chunks, and may block to yield the link.
             is_evidence: Whether the blob counts against a verifier's quota for evidence.
         """
-        has_begun = False
-
-        def wait(num_bytes: int) -> None:
-            nonlocal has_begun
-            if pause is not None and has_begun:
-                pause()
-            has_begun = True
-            self._count_chunk(self._uplink, num_bytes)
-
         digest = digest_blob(data)
-        query = "?evidence=true" if is_evidence else ""
-        path = f"/jobs/{job_id}/blobs/{digest}{query}"
-        self._request("PUT", path, body=data, wait=len(data) / _COMMIT_BYTES_PER_SECOND, pause=wait)
+        Upload(
+            job_id=job_id,
+            data=data,
+            digest=digest,
+            is_evidence=is_evidence,
+            url=self.url,
+            request=self._request,
+            pause=pause,
+            sizer=self._part_sizer,
+            throttle=self._uplink,
+            progress=Progress(f"Uploading the blob {digest[:8]}", self.on_transfer),
+            attempts=Attempts(self._timeout),
+        ).run()
         return digest
+
+    def probe_upload(self, job_id: str, size: int) -> None:
+        """Send only the first part of a blob of `size` bytes. The coordinator refuses it if the blob would not fit."""
+        part = bytes(min(size, MIN_PART_BYTES))
+        digest = digest_blob(part)
+        path = f"/jobs/{job_id}/uploads/{digest}?size={size}&start=0&part_digest={digest}"
+        self._request("PUT", path, body=part, max_bytes=MAX_STATUS_BYTES, pause=self._uplink.wait)
 
     def has_blob(self, job_id: str, digest: str) -> bool:
         """Return whether the coordinator says that it has a blob."""
@@ -251,34 +245,21 @@ class CoordinatorClient:
     def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> Blob | None:
         """Download a blob and check its digest. Return None if it is absent.
 
-        It follows one redirect to the network's store. If that fails in any way, the coordinator must send the blob.
+        It follows one redirect to the network's store. If the store keeps failing, the coordinator must send the blob.
 
         Raises:
             MalformedError: The coordinator sends more than `max_bytes`.
             DiskError: A large blob, which goes to the disk, does not fit there.
         """
-        path = f"/jobs/{job_id}/blobs/{digest}"
-        pause = partial(self._count_chunk, self._downlink)
-        if self._store is None:
-            response = self._request("GET", path, max_bytes=max_bytes, pause=pause, allowed=(404,))
-        else:
-            redirect_path = f"{path}?redirect=true"
-            response = self._request("GET", redirect_path, max_bytes=max_bytes, pause=pause, allowed=(307, 404))
-        if self._store is not None and response.status == 307:
-            try:
-                return _download(self._store, response.location, digest, max_bytes=max_bytes, pause=pause)
-            except NETWORK_ERRORS:  # The error's text is not logged, because it may quote the presigned URL.
-                _warn_of_store(self._store.url)
-            response = self._request("GET", path, max_bytes=max_bytes, pause=pause, allowed=(404,))
-        if response.status == 404:
-            return None
-        if response.blob is None:
-            raise MalformedError(f"the blob {digest[:16]} is larger than {max_bytes:,} bytes")
-        if digest_blob(response.blob) != digest:
-            raise CoordinatorUnavailableError(
-                f"the coordinator at {self.url} sent wrong bytes for the blob {digest[:16]}"
-            )
-        return response.blob
+        return self._download(Wanted(job_id=job_id, blob=digest, max_bytes=max_bytes, digest=digest))
+
+    def get_range(self, job_id: str, digest: str, *, start: int, size: int, range_digest: str | None) -> Blob | None:
+        """Like `get_blob`, but download only `size` bytes from `start`, or fewer if the blob ends earlier.
+
+        Args:
+            range_digest: The digest of those bytes. With None they are not checked, and must not be trusted.
+        """
+        return self._download(Wanted(job_id=job_id, blob=digest, start=start, max_bytes=size, digest=range_digest))
 
     def put_job_file(self, job_id: str, data: bytes, start_from: str = "") -> None:
         """Upload the job file that the job's terms name.
@@ -439,10 +420,20 @@ class CoordinatorClient:
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
         self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS)
 
-    def _count_chunk(self, throttle: Throttle, num_bytes: int) -> None:
-        throttle.wait(num_bytes)
-        if self.on_transfer is not None:
-            self.on_transfer(num_bytes)
+    def _download(self, wanted: Wanted) -> Blob | None:
+        reader = self._key.address if self._key else ""  # Programs that share a cache folder each resume their own.
+        name = digest_blob(f"{reader} {wanted.job_id} {wanted.blob} {wanted.start} {wanted.digest}".encode())
+        with contextlib.closing(PartialDownload(name)) as partial_download:
+            return Download(
+                wanted=wanted,
+                partial=partial_download,
+                url=self.url,
+                request=self._request,
+                store=self._store,
+                throttle=self._downlink,
+                progress=Progress(f"Downloading the blob {wanted.blob[:8]}", self.on_transfer),
+                attempts=Attempts(self._timeout),
+            ).run()
 
     def _get_json(self, path: str, model: type[_Model], description: str, *, max_bytes: int, wait: float = 0) -> _Model:
         return self._parse_response(self._request("GET", path, max_bytes=max_bytes, wait=wait), model, description)
@@ -464,14 +455,19 @@ class CoordinatorClient:
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
+        sink: Sink | None = None,
+        headers: Mapping[str, str] | None = None,
         allowed: tuple[int, ...] = (),
     ) -> Response:
         """Send a request, and raise an error unless it succeeds or has one of the `allowed` statuses."""
-        send = partial(self._http.request, method, path, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
-        response = send(headers=self._build_headers())
+        send = partial(
+            self._http.request, method, path, body=body, max_bytes=max_bytes, wait=wait, pause=pause, sink=sink
+        )
+        headers = headers or {}
+        response = send(headers={**headers, **self._build_headers()})
         if response.status == 401 and self._key is not None:
             self._adopt_time(response.date)
-            response = send(headers=self._build_headers())
+            response = send(headers={**headers, **self._build_headers()})
         if response.status in (200, 204, *allowed):
             return response
         if 400 <= response.status < 500 or response.status == 507:

@@ -36,6 +36,12 @@ NETWORK_ERRORS: Final = (
     httpcore.ProxyError,
     OSError,
 )
+Sink = Callable[[bytes, int], None]
+"""Takes a chunk of a response, and the number of bytes that the server has announced after it."""
+
+
+class ConnectionFailedError(CoordinatorUnavailableError):
+    """A request or its response has not arrived intact."""
 
 
 @dataclass(frozen=True)
@@ -186,16 +192,19 @@ class HttpClient:
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
+        sink: Sink | None = None,
     ) -> Response:
-        """Like `send`, but a network error becomes CoordinatorUnavailableError."""
+        """Like `send`, but a network error becomes ConnectionFailedError."""
         if self._is_closed:
             raise CoordinatorUnavailableError(f"the connection to the coordinator at {self.url} was closed")
         try:
-            return self.send(method, path, headers=headers, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
+            return self.send(
+                method, path, headers=headers, body=body, max_bytes=max_bytes, wait=wait, pause=pause, sink=sink
+            )
         except NETWORK_ERRORS as error:
             reason = _describe_failure(error)
             message = f"the coordinator at {self.url} does not answer{describe_route(self.url)}: {reason}"
-            raise CoordinatorUnavailableError(message) from None
+            raise ConnectionFailedError(message) from None
 
     def send(
         self,
@@ -207,11 +216,13 @@ class HttpClient:
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
+        sink: Sink | None = None,
     ) -> Response:
         """Send a request, and read at most `max_bytes` of a successful response. A long poll gets `wait` seconds more.
 
         Args:
-            pause: A callback with the size of each chunk that is sent or received. It may block, to throttle.
+            pause: A callback with the size of each chunk that is sent. It may block, to throttle.
+            sink: It takes the body of a successful response, whose `blob` is then empty.
 
         Raises:
             NETWORK_ERRORS: The connection fails, or the deadline passes.
@@ -226,12 +237,16 @@ class HttpClient:
         with self._pool.stream(method, self.url + path, headers=[*all_headers.items()], content=content) as answer:
             if self._is_coordinator:
                 require_compatible(self.url, _find_header(answer.headers, RELEASE_HEADER))
-            limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
-            if method != "HEAD" and _find_number(answer.headers, "Content-Length") > limit:
+            is_success = answer.status == (206 if "Range" in headers else 200)
+            ignores_range = answer.status == 200 and not is_success
+            limit = max_bytes if is_success else _MAX_ERROR_BYTES
+            length = _find_number(answer.headers, "Content-Length")
+            if ignores_range or (method != "HEAD" and length > limit):
                 return Response(answer.status, None)  # This closes the connection, and downloads nothing.
             date = _find_header(answer.headers, "Date")
             location = _find_header(answer.headers, "Location").decode("ascii", errors="ignore")
-            return Response(answer.status, self._read_body(answer.iter_stream(), limit, pause), date, location)
+            blob = self._read_body(answer.iter_stream(), limit, length=length, sink=sink if is_success else None)
+            return Response(answer.status, blob, date, location)
 
     def _split_body(self, body: Blob, pause: Callable[[int], None] | None) -> Iterator[bytes]:
         for start in range(0, len(body), _CHUNK_BYTES):
@@ -241,7 +256,7 @@ class HttpClient:
             self._deadline.extend(len(chunk))
             yield chunk
 
-    def _read_body(self, chunks: Iterable[bytes], max_bytes: int, pause: Callable[[int], None] | None) -> Blob | None:
+    def _read_body(self, chunks: Iterable[bytes], max_bytes: int, *, length: int, sink: Sink | None) -> Blob | None:
         size = 0
 
         def read() -> Iterator[bytes]:
@@ -250,9 +265,10 @@ class HttpClient:
                 size += len(chunk)
                 if size > max_bytes:
                     return
-                yield chunk
-                if pause is not None:
-                    pause(len(chunk))
+                if sink is None:
+                    yield chunk
+                else:
+                    sink(chunk, max(0, length - size))
                 self._deadline.extend(len(chunk))
 
         body = join_blob(read())

@@ -15,6 +15,7 @@ from sentinel_market.network.transport.client import CoordinatorClient
 
 _TERMINAL_SECONDS: Final = 1
 _PIPE_SECONDS: Final = 10
+_COUNT_SECONDS: Final = 60
 _ERASE_LINE: Final = "\x1b[K"  # click leaves this code out in a pipe.
 
 
@@ -46,6 +47,23 @@ def show_transfer(coordinator: CoordinatorClient, title: str, total_bytes: int |
     finally:
         coordinator.on_transfer = None
         _replace_line("")
+
+
+class BlobCounter:
+    """Shows the progress of a long series of small transfers between other output, with a line a minute on stderr."""
+
+    def __init__(self, title: str, total: int) -> None:
+        self._title = title
+        self._total = total
+        self._done = 0
+        self._shown_at = monotonic()
+
+    def advance(self) -> None:
+        """Count one more blob."""
+        self._done += 1
+        if monotonic() - self._shown_at >= _COUNT_SECONDS:
+            self._shown_at = monotonic()
+            _replace_line(f"{self._title}: {self._done:,} of {self._total:,}.\n")
 
 
 def _replace_line(text: str) -> None:

@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import Final
 
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.estimates.fitting import expected_workload, find_streaming, fit_workload
+from sentinel_market.estimates.fitting import expected_workload, find_streaming, fit_workload, keeps_most_layers
 from sentinel_market.estimates.hardware import MAX_RATE
-from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan
+from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan, keep_layers
 from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import (
@@ -65,13 +65,29 @@ def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWork
         verifier=verifier,
         activation_bits=spec.training.activation_bits,
         verifier_streaming=verifier_streaming,
-        has_shards=spec.data.shards > 0,
+        shard_bytes=spec.data.shard_bytes,
     )
 
 
 def workload_on(spec: JobSpec, machine: Machine) -> JobWorkload:
     """Return a job's workload if all its parties had this machine."""
     return job_workload(spec, machine, machine)
+
+
+def with_kept_layers(spec: JobSpec, workload: JobWorkload) -> JobWorkload:
+    """Return the workload without activation checkpointing, if a job's only worker has the room to keep most layers.
+
+    Time limits must not use it, because a worker recomputes all layers once its GPU has run out of memory.
+    """
+    worker = workload.worker
+    if spec.num_slots > 1 or not worker.has_gpu or workload.streaming:
+        return workload
+    plan = keep_layers(spec, memory_plans(spec, worker, "worker")[0], worker.gpu_bytes)
+    if not keeps_most_layers(spec, plan):
+        return workload
+    # The audits stay as long, because a verifier keeps no layers while it serves several jobs.
+    audit_seconds = workload.audit_seconds(spec.training.batch_size)
+    return replace(workload, activation_checkpointing=False, min_audit_seconds=audit_seconds)
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
@@ -90,6 +106,7 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
         verifier=machine.model_copy(update=UNLIMITED_LINK | {"disk_speed": MAX_RATE}),
         min_audit_seconds=max(0, spec.rounds.audit_seconds - saved) / spec.training.local_steps,
     )
+    workload = with_kept_layers(spec, workload)
     return max(MIN_STEP_SECONDS, workload.working_seconds(spec) / workload.count_worker_steps(spec))
 
 

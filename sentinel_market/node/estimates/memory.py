@@ -6,13 +6,13 @@ from functools import lru_cache
 from typing import Final
 
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.estimates.memory import (
     RESIDENT,
     MemoryPlan,
     PipelineState,
     base_bytes,
     decoded_update_bytes,
+    largest_chunk_size,
     list_pipeline_plans,
     list_stage_plans,
     pipeline_state,
@@ -35,8 +35,8 @@ _MERGE_VECTORS: Final = 10
 # That is a few chunks, the blobs that are too small for a file, and the scales of a few quantized updates.
 _CHUNK_BYTES: Final = 256 << 20
 _SCALES_DIVISOR: Final = 32  # Those scales take 1/32 of the bytes of one vector.
-# The initial values of one parameter at a time take this many bytes for each element.
-_INITIAL_BYTES: Final = 12
+# The host encodes the first weights of an update chunk by chunk, with this many bytes for each element.
+_ENCODING_BYTES: Final = 8
 # The own-rows cosine holds one layer in fp32 for each probed update, and three more while it computes.
 _PROBING_BYTES: Final = 4 * (MAX_PROBED_UPDATES + 3)
 
@@ -67,7 +67,7 @@ def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool)
 
     A verifier pauses a running replay to merge or evaluate. `plan` already includes the state of that replay.
     """
-    temporary = _INITIAL_BYTES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
+    temporary = _ENCODING_BYTES * largest_chunk_size(spec)
     if is_verifier:
         temporary = max(temporary, _PROBING_BYTES * spec.model.layer_trained)
     scales = vector_sizes(spec)[0] // _SCALES_DIVISOR

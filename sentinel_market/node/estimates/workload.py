@@ -19,7 +19,6 @@ from sentinel_market.engine.config.spec import (
     GradientBits,
     TrainingSection,
     TrainSpec,
-    shard_bytes,
     shard_rows,
 )
 from sentinel_market.estimates.hardware import MAX_RATE
@@ -53,7 +52,7 @@ class JobWorkload(Workload):
         verifier: The slowest verifier.
         verifier_streaming: None if the verifier holds all layers.
         min_audit_seconds: A lower bound on a step's audit, for an estimate that does not know the verifier's machine.
-        has_shards: Whether workers and verifiers download the rows of each update.
+        shard_bytes: The size of a shard, if workers and verifiers download the rows of each update.
         chain_seconds: The time until a record that is sent is confirmed, and all parties have polled it.
     """
 
@@ -62,7 +61,7 @@ class JobWorkload(Workload):
     activation_bits: ActivationBits | None = None
     verifier_streaming: Streaming | None = None
     min_audit_seconds: float = 0.0
-    has_shards: bool = False
+    shard_bytes: int = 0
     chain_seconds: float = 0.0
     paces: tuple[float, ...] = (1.0,)
     max_steps: tuple[int, ...] = ()
@@ -248,10 +247,8 @@ class JobWorkload(Workload):
 
     def _shard_bits(self, batch_size: int) -> int:
         """Return the size of the data shards that hold the rows of one update."""
-        if not self.has_shards:
-            return 0
         num_shards = math.ceil(self.local_steps * batch_size / shard_rows(self.model.seq_len))
-        return 8 * num_shards * shard_bytes(self.model.seq_len)
+        return 8 * num_shards * self.shard_bytes
 
     def _all_boundary_bits(self, batch_size: int) -> int:
         return 2 * (self.parallelism.stages - 1) * self.boundary_bits(batch_size)

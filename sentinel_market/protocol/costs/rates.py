@@ -14,11 +14,15 @@ from sentinel_market.utils.amounts import parse_amount
 STEP_TIMEOUT_FACTOR: Final = 10
 """The timeout of a step is this many times its planned duration."""
 _HOUR_MS: Final = 3_600_000
-REFERENCE_FLOPS: Final = 82_600_000_000_000
-"""The speed that an RTX 4090 is calculated to sustain in bf16, which is half of its published peak."""
+REFERENCE_FLOPS: Final = 81_500_000_000_000
+"""The speed that an RTX 4090 is calculated to list in bf16, which is about half of its published peak."""
 # These hourly prices assume a currency whose unit is about one US dollar.
 _REFERENCE_PRICE: Final = "0.75"
 _LOWEST_PRICE: Final = "0.10"
+ACCEPTED_PERCENT: Final = 40
+"""By default, a worker accepts this share of what it asks, so that a native price suffices in the portable class."""
+VERIFIER_ACCEPTED_PERCENT: Final = 80
+"""A verifier accepts this share of its own estimate, because the submitter's release may estimate a little less."""
 
 
 def planned_step_seconds(spec: JobSpec) -> float:
@@ -40,8 +44,13 @@ def hourly_price(price: int, step_seconds: float) -> int:
     return price * _HOUR_MS // math.ceil(1000 * step_seconds)
 
 
+def lowest_hourly_price(asked: int, *, is_default: bool) -> int:
+    """Return the least pay for an hour that a worker accepts. It never goes below a price that its owner has set."""
+    return asked * ACCEPTED_PERCENT // 100 if is_default else asked
+
+
 def usual_hourly_price(*, flops: int) -> int:
-    """Return the default of `--min-pay` in base units, for a machine with this measured speed in bf16.
+    """Return what a machine with this measured speed in bf16 asks without `--min-pay`, in base units.
 
     The price is proportional to the speed, so a step costs the same on a slow card as on a fast one. Only a CPU or a
     very slow card asks for more, because the price of an hour has a floor.

@@ -88,22 +88,23 @@ def compare_prices(
 
 def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price: int) -> tuple[int, int, int]:
     """Return a worker's price of a step, a verifier's, and the start fee, at the speed and price of a listing."""
-    seconds = _compute_seconds(spec, listing.machine)
+    # A mixed job pays its workers for the faster class, and its verifiers for the slower one.
+    class_seconds = [_compute_seconds(in_class, listing.machine) for in_class in spec.by_class]
+    seconds = class_seconds[-1]
     hourly_price = listing.hourly_price
     num_verifiers = len(terms.verifiers)
     # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
     busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
     start_seconds = _START_STEPS * seconds * terms.stages
     return (
-        step_price(hourly_price, seconds),
+        step_price(hourly_price, min(class_seconds)),
         fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds),
         fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds),
     )
 
 
 def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a machine computes a step of one stage in the job's slowest class."""
-    spec = spec.by_class[-1]
+    """Return how long a machine computes a step of one stage, in a job of one class."""
     training, seq_len = spec.training, spec.model.seq_len
     workload = Workload(
         model=spec.model,

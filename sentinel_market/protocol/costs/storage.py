@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.engine.config.boundaries import boundary_bytes
-from sentinel_market.engine.config.spec import ParallelismSection, shard_bytes, shard_rows
+from sentinel_market.engine.config.spec import ParallelismSection, shard_rows
 from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
@@ -125,7 +125,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         num_merged = num_updates + num_replicas  # Each replica's share can end with a shorter update.
         interval_rounds = spec.checkpoint_rounds if spec.round_kind.checkpoints_by_rounds else interval
         if not spec.rounds.keep_history:  # See `_count_kept_steps`.
-            num_merged = min(num_merged, 2 * interval_rounds + 3)
+            num_merged = min(num_merged, 2 * interval_rounds + 3 + count_catch_up_updates(spec))
         elif spec.round_kind.checkpoints_by_rounds:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
@@ -185,8 +185,8 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
 
 
 def sharded_bytes(spec: JobSpec) -> int:
-    """Return the size of all shards of the data. Only the submitter uploads them, after the job's acceptance."""
-    return spec.data.shards * shard_bytes(spec.model.seq_len)
+    """Return the storage of all shards of the data. Only the submitter uploads them, after the job's acceptance."""
+    return spec.data.shards * max(spec.data.shard_bytes, MIN_BLOB_BYTES)
 
 
 def _count_kept_steps(spec: JobSpec) -> int:
@@ -247,8 +247,8 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     shape = spec.parallelism
     stage_bytes = 2 * shape.replicas * round_bytes(spec)
     stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec)
-    if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments.
-        stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 32)
+    if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments, with scales.
+        stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 16 + 1)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _samples_bytes(spec)
 
@@ -266,7 +266,7 @@ def _samples_bytes(spec: JobSpec) -> int:
     weights = (num_kept + 1) * _tensor_bytes(spec, stages=1, bits=32)
     shards_per_update = 1 + math.ceil(training.local_steps * training.batch_size / shard_rows(spec.model.seq_len))
     num_shards = min(num_kept * shards_per_update, spec.data.shards)
-    return blobs + weights + num_shards * shard_bytes(spec.model.seq_len)
+    return blobs + weights + num_shards * spec.data.shard_bytes
 
 
 def checkpoint_bytes_per_parameter(local_steps: int) -> int:
@@ -277,6 +277,13 @@ def checkpoint_bytes_per_parameter(local_steps: int) -> int:
 def checkpoint_bytes(spec: JobSpec, stages: int = 1) -> int:
     """Return an upper bound on a checkpoint with its manifest: the whole, or the largest of `stages` stages."""
     return _tensor_bytes(spec, stages=stages, bits=8 * checkpoint_bytes_per_parameter(spec.training.local_steps))
+
+
+def count_catch_up_updates(spec: JobSpec) -> int:
+    """Return how many updates, or merged updates of a swarm, are together no larger than a checkpoint."""
+    training = spec.training
+    bits = training.merged_bits if spec.round_kind.merges_updates else training.bits
+    return 8 * checkpoint_bytes_per_parameter(training.local_steps) // (bits + 1)  # One bit is for scales.
 
 
 def evidence_bytes(spec: JobSpec) -> int:

@@ -108,7 +108,7 @@ def as_worker(verifier: Listing) -> Listing:
     """Return a stand-in for a worker that has yet to come: the verifier's machine on a home link, at the usual pay."""
     machine = verifier.machine.model_copy(update=_HOME_LINK)
     terms = {"hourly_price": usual_hourly_price(flops=machine.half_flops), "max_stake": MAX_AMOUNT, "is_busy": False}
-    return verifier.model_copy(update={"role": "worker", "machine": machine, **terms})
+    return verifier.model_copy(update={"role": "worker", "machine": machine, "has_default_price": True, **terms})
 
 
 def on_worker(workload: W, worker: Listing, compute_class: ComputeClass) -> W:

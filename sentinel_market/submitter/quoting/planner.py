@@ -16,7 +16,7 @@ from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
 from sentinel_market.engine.stages.checks import require_portable
 from sentinel_market.estimates.fitting import expected_workload
 from sentinel_market.node.estimates.judges import require_judges
-from sentinel_market.node.estimates.machines import job_workload, workload_on
+from sentinel_market.node.estimates.machines import job_workload, with_kept_layers, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
 from sentinel_market.protocol.costs.review import pool_needs_judges
@@ -284,7 +284,7 @@ def _draft_plans(
         upper_median = len(able) // 2  # The two differ for an even number of workers.
         medians = able[lower_median : upper_median + 1]
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
-        workload = replace(expected_workload(fit(spec)), max_steps=max_steps)
+        workload = replace(with_kept_layers(spec, expected_workload(fit(spec))), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         if sizing_workload.is_swarm:
             plan = swarm.without_outliers(request, plan)

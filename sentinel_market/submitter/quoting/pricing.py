@@ -30,7 +30,7 @@ _BPS: Final = 10_000
 _HOUR: Final = 3600
 _DAY: Final = 24 * _HOUR
 _PRICE_MARGIN: Final = 1.25
-"""A job pays this many times what its expected workers ask, since later workers differ and the price is fixed."""
+"""A job of one class pays this many times what its workers ask, since later workers differ and the price is fixed."""
 _DEADLINE_MARGIN: Final = 1.5
 """With local steps, the default deadline is this many times the job's time with `min_replicas` workers."""
 _POSTING_SECONDS: Final = 600
@@ -92,13 +92,36 @@ def count_verifiers(options: Options) -> int:
 
 
 def worker_price(spec: JobSpec, workers: Sequence[Listing]) -> int:
-    """Return the lowest price of a step at which all these workers claim a slot."""
-    prices = (rates.step_price(item.hourly_price, machines.worker_seconds(spec, item.machine)) for item in workers)
+    """Return the price of a step that suits all these workers: what they ask, and at least what they accept."""
+    prices = [asked_price(spec, worker) for worker in workers]
+    if spec.portable is not None:  # In a job of one class, a worker always accepts what it asks.
+        prices += [accepted_price(spec, worker) for worker in workers]
     return max(prices, default=0)
 
 
+def asked_price(spec: JobSpec, worker: Listing) -> int:
+    """Return what a worker asks for a step. In a mixed job that is the native price, even if it lacks that class."""
+    seconds = machines.worker_seconds(spec.by_class[0], worker.machine)
+    return rates.step_price(worker.hourly_price, seconds)
+
+
+def accepted_price(spec: JobSpec, worker: Listing) -> int:
+    """Return the lowest price of a step at which a worker claims a slot, in the class in which it would compute."""
+    hourly = rates.lowest_hourly_price(worker.hourly_price, is_default=worker.has_default_price)
+    return rates.step_price(hourly, machines.worker_seconds(spec, worker.machine))
+
+
+def newcomer_price(plan: JobPlan) -> int:
+    """Return a price that suits a later worker with the median machine, the default pay and the job's slowest class."""
+    machine = plan.workload.worker
+    seconds = [machines.worker_seconds(in_class, machine) for in_class in plan.spec.by_class]
+    asked = rates.usual_hourly_price(flops=machine.half_flops)
+    accepted = rates.lowest_hourly_price(asked, is_default=True)
+    return max(rates.step_price(asked, seconds[0]), rates.step_price(accepted, seconds[-1]))
+
+
 def verifier_price(plan: JobPlan, listing: Listing, market: MarketState) -> int:
-    """Return the lowest price of a step that a verifier accepts, by the same functions as the verifier."""
+    """Return the price of a step that a verifier asks, by the same functions as the verifier."""
     seconds = machines.verifier_seconds(plan.spec, listing.machine)
     return fees.min_verifier_price(
         plan.spec, len(plan.verifiers), market.gas_price, hourly_price=listing.hourly_price, busy_seconds=seconds
@@ -128,11 +151,9 @@ def _choose_price(plan: JobPlan, options: Options, market: MarketState) -> int:
     spec = plan.spec
     asked = worker_price(spec, plan.workers)
     if spec.is_swarm:
-        # The price also suits a newcomer with the median machine, the default --min-pay, and the job's slowest class.
-        machine = plan.workload.worker
-        seconds = machines.worker_seconds(spec.by_class[-1], machine)
-        newcomer_price = rates.step_price(rates.usual_hourly_price(flops=machine.half_flops), seconds)
-        price = int(_PRICE_MARGIN * max(asked, newcomer_price))
+        price = max(asked, newcomer_price(plan))
+        if spec.portable is None:
+            price = int(_PRICE_MARGIN * price)
     else:
         # The price also suits the median worker, or one cheap listing that never claims could stall every job.
         price = max(int(_PRICE_MARGIN * asked), worker_price(spec, plan.median_workers))

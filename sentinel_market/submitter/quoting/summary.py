@@ -8,6 +8,7 @@ from typing import Final
 from sentinel_market.estimates.workload import loading_seconds
 from sentinel_market.node.estimates.judges import list_able_judges
 from sentinel_market.node.estimates.machines import UNLIMITED_LINK
+from sentinel_market.node.estimates.traffic import estimate_traffic
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audited_share
@@ -16,7 +17,7 @@ from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.pricing import estimate_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.text import format_count, format_duration
+from sentinel_market.utils.text import format_count, format_duration, format_gigabytes
 
 TOOL_RISK: Final = "workers choose what your tools are called with on this machine, before any audit"
 _EFFICIENT_SHARE: Final = 0.5
@@ -38,6 +39,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         "Verifiers": list(terms.verifiers),
         "Audits": _describe_audits(spec, market),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
+        "Traffic": _describe_traffic(plan, num_verifiers=len(terms.verifiers), seconds=seconds),
         "Price": [
             f"At most {estimate_cost(plan, terms, market)}, "
             f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
@@ -51,7 +53,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"and the deadline is in {format_duration(terms.deadline)}."
         )
     if spec.portable is not None:
-        topics["Price"].append("That pay suits the portable class. `--compute-class native` can cost less.")
+        topics["Price"].append("A step pays the same in both classes, so an hour pays less in the portable one.")
         topics["Workers"].append("Each takes the faster class that it has, and no local run has the bits of a mix.")
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")
@@ -78,6 +80,16 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"Workers compute for {100 * share:.0f} % of the training, and wait longest for {_name_longest_wait(plan)}."
         )
     return topics
+
+
+def _describe_traffic(plan: JobPlan, *, num_verifiers: int, seconds: int) -> list[str]:
+    traffic = estimate_traffic(plan.spec, plan.workload, num_verifiers=num_verifiers)
+    own = traffic.submitter
+    return [
+        f"A worker has about {traffic.worker.describe(seconds)}, and a verifier {traffic.verifier.describe(seconds)}.",
+        f"You upload {format_gigabytes(own.up)} of data and download {format_gigabytes(own.down)}.",
+        f"The network's egress is {format_gigabytes(traffic.egress)}.",
+    ]
 
 
 def _name_longest_wait(plan: JobPlan) -> str:

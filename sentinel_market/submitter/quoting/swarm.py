@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect
 from contextlib import suppress
 from dataclasses import replace
 from statistics import median_high
@@ -11,6 +12,7 @@ from typing import Final
 from sentinel_market.engine.config.spec import ComputeClass, GradientBits, TrainSpec
 from sentinel_market.node.estimates.judges import judging_seconds
 from sentinel_market.node.estimates.machines import find_missed_round, find_worker_shortage, workload_on
+from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.costs.review import pool_needs_judges
@@ -19,7 +21,7 @@ from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, MAX_ROUND_S
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
-from sentinel_market.submitter.quoting.pricing import worker_price
+from sentinel_market.submitter.quoting.pricing import asked_price, newcomer_price, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.hyperparameters import MIN_SWARM_ROUNDS
 from sentinel_market.utils.errors import SpecError
@@ -48,6 +50,8 @@ _MIN_SPEEDUP: Final = 2
 """The speedup over synchronous steps that local steps must reach, because they learn less per token."""
 _COMPUTE_PER_WAIT: Final = 4
 """The target ratio of computing time to waiting time, in a synchronous step and in a long round."""
+_HOME_PC_BYTES: Final = 27 * 10**9
+"""The free main memory of a PC with 32 GB, beside its system and a few programs."""
 
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
@@ -78,7 +82,12 @@ def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
     """
     spec = plan.spec
     prices = {worker: worker_price(spec, [worker]) for worker in plan.workers}
-    limit = _MAX_PRICE_FACTOR * median_high(prices.values())
+    median_price = median_high(prices.values())
+    limit = _MAX_PRICE_FACTOR * median_price
+    if spec.portable is not None:
+        # A mixed job pays the native price. It pays more only if it would otherwise lose half of its workers.
+        native_price = max(asked_price(spec, worker) for worker in plan.workers if prices[worker] <= limit)
+        limit = min(limit, max(native_price, median_price, newcomer_price(plan)))
 
     def misses_rounds(machine: Machine) -> bool:
         own = machine.choose_class(spec)
@@ -115,7 +124,23 @@ def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobW
     waiting = workload.pace_seconds(1, request.options.bits or 8) - workload.compute_seconds(1)
     min_step_seconds = 0.0 if workload.has_local_steps else _COMPUTE_PER_WAIT * waiting
     training = plan_job_training(request, workload, min_step_seconds=min_step_seconds, can_send=can_send)
-    return request.to_spec(training, workload.parallelism, compute_class)
+    spec = request.to_spec(training, workload.parallelism, compute_class)
+    # A pool's workers come later, and may have less memory than those that are online now.
+    if request.options.crowdfund and request.options.batch_size is None and workload.has_local_steps:
+        batch_size = _find_home_batch_size(spec)
+        if 0 < batch_size < min(training.batch_size, workload.max_batch_size):
+            return _draft_spec(request, compute_class, replace(workload, max_batch_size=batch_size))
+    return spec
+
+
+def _find_home_batch_size(spec: TrainSpec) -> int:
+    """Return the largest batch, up to the spec's own, that a PC with a small card can hold. It is 0 if none fits."""
+
+    def needed_bytes(batch_size: int) -> int:
+        resized = replace(spec, training=replace(spec.training, batch_size=batch_size))
+        return list_memory_plans(resized, on_gpu=True, is_verifier=False)[-1].host_bytes
+
+    return bisect(range(1, spec.training.batch_size + 1), _HOME_PC_BYTES, key=needed_bytes)
 
 
 def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_class: ComputeClass) -> int:
@@ -158,7 +183,8 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
 
     if not allows_local_steps and options.optimizer != "muon":
         return 1
-    if workload.inner_optimizer != "muon":  # Muon needs local steps, however short the job and fast the links.
+    # Muon and 1 bit need local steps, however short the job and fast the links.
+    if workload.inner_optimizer != "muon" and options.bits != 1:
         job, sequence_seconds = draft(1)
         is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1

@@ -11,6 +11,7 @@ import torch
 
 from sentinel_market.engine.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_rows
 from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.files import Row, read_rows
 from sentinel_market.train.data.loading.sources import DataFile, DataSource
@@ -19,7 +20,7 @@ from sentinel_market.train.data.reading import BLOCK_TOKENS, normalize_weights
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.settings import DataSettings, MixSettings
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import format_gigabytes
 
 if TYPE_CHECKING:
@@ -92,12 +93,13 @@ def _scale_corpus(corpus: Corpus, report: DataReport) -> Corpus:
     if report.tokens > BLOCK_TOKENS and not (report.pairs or report.prompts):
         num_shards = math.ceil((report.sequences - len(train)) / shard_rows(corpus.seq_len))
         placeholder_digest = "0" * 64
-        return replace(corpus, shards=(placeholder_digest,) * num_shards)
+        sampled = torch.arange(shard_rows(corpus.seq_len)) % len(train)
+        shard = encode_shard(replace(train, tokens=train.tokens[sampled], targets=train.targets[sampled]))
+        return replace(corpus, shards=(placeholder_digest,) * num_shards, shard_bytes=len(shard))
     size = report.sequences * (train.tokens[0].nbytes + train.targets[0].nbytes)
     if size > free_memory():
-        raise ConfigError(
-            f"the data needs over {format_gigabytes(size)} of memory, which is not free; use fewer rows or tokens"
-        )
+        shortage = add_wsl_hint(f"the data needs over {format_gigabytes(size)} of memory, which is not free")
+        raise ConfigError(f"{shortage}; use fewer rows or tokens")
     rows = torch.arange(report.sequences) % len(train)
     train = replace(train, tokens=train.tokens[rows], targets=train.targets[rows])
     return replace(corpus, train=train)

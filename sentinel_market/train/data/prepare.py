@@ -23,7 +23,7 @@ from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences, mix_sequences
-from sentinel_market.engine.corpus.shards import write_shards
+from sentinel_market.engine.corpus.shards import TrainingRows, write_shards
 from sentinel_market.engine.corpus.vocabulary import NO_VOCABULARY
 from sentinel_market.train.data.loading.sources import (
     Data,
@@ -177,12 +177,12 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     block_tokens = get_block_tokens(column_map)
     first_block = take_block(mixture, block_tokens)  # It is kept for the example and the chat format below.
     packer = _CorpusPacker(pack, split, report)
-    shards, unsharded = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
+    train = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
     # A reader adds its rows and columns to the report only when it ends. Close those that the mixture left unfinished.
     for source in sources:
         source.reader.close()
     _require_mapped_columns(data, column_map, report)
-    corpus = packer.finish(unsharded, shards, task=settings.rows.task)
+    corpus = packer.finish(train, task=settings.rows.task)
 
     # Complete the report, and collect what evaluation and the result folder need.
     _report_sizes(report, split, settings.mix, corpus=corpus)
@@ -346,11 +346,11 @@ class _CorpusPacker:
         *,
         seq_len: int,
         seed: int,
-    ) -> tuple[tuple[str, ...], Sequences]:
-        """Return the digests of the shards, and the sequences that stay in memory. One block needs no shards."""
+    ) -> TrainingRows:
+        """Return the shards, and the sequences that stay in memory. One block needs no shards."""
         next_group = next(rest, None)
         if next_group is None:
-            return (), self._pack_block(first_block)
+            return TrainingRows(self._pack_block(first_block))
         later_groups = chain([next_group], rest)
 
         def pack_blocks() -> Iterator[Sequences]:
@@ -361,11 +361,12 @@ class _CorpusPacker:
 
         return write_shards(pack_blocks(), seq_len, seed=seed)
 
-    def finish(self, train: Sequences, shards: tuple[str, ...], *, task: PromptTask | None) -> Corpus:
+    def finish(self, train: TrainingRows, *, task: PromptTask | None) -> Corpus:
         """Pack the validation set, and return the corpus."""
         split = self._split
         vocabulary = task.vocabulary if task else NO_VOCABULARY
-        corpus = Corpus(train, self._pack(split.validation), vocabulary, shards=shards)
+        validation = self._pack(split.validation)
+        corpus = Corpus(train.unsharded, validation, vocabulary, shards=train.shards, shard_bytes=train.shard_bytes)
         if 1 < len(split.validation_by_source) <= MAX_SOURCE_CURVES and not task:
             # Each source gets validation sequences of its own, and so a loss of its own.
             parts = [self._pack(groups) for groups in split.validation_by_source]

@@ -46,7 +46,7 @@ from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import format_gigabytes
 
 if TYPE_CHECKING:
@@ -148,10 +148,12 @@ def plan_generation(
     way_out = "use `sentinel model export` and llama.cpp" if is_cpu(device) else "use --device cpu"
     if model.is_lora and model.quantization == "none":
         way_out += ", or train with --quantization nf4"
-    raise InsufficientMemoryError(
-        f"generating text needs {format_gigabytes(needed)} on {device}, which has {format_gigabytes(available)} free; "
-        + way_out
+    shortage = (
+        f"generating text needs {format_gigabytes(needed)} on {device}, which has {format_gigabytes(available)} free"
     )
+    if is_cpu(device):
+        shortage = add_wsl_hint(shortage)
+    raise InsufficientMemoryError(f"{shortage}; {way_out}")
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.engine.config.manifest import with_manifest
+from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.engine.config.objectives import resolve_beta
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.initialization import make_initial_weights
@@ -117,8 +117,9 @@ def _load_reference(record: RunRecord) -> tuple[Tensor, str]:
         raise ConfigError(f"the reference model, {name}, is not on this machine; {way_out}") from None
     # A continued run starts from a later checkpoint, so it has no digest of the adapter to compare.
     if not spec.start.steps:
-        manifest = with_manifest([Checkpoint.from_weights(weights).to_bytes()])[-1]
-        if digest_blob(manifest) != spec.start.checkpoint:
+        state, manifest = with_manifest([Checkpoint.from_weights(weights).to_bytes()])
+        older_manifest = CheckpointManifest(stages=(digest_blob(state),)).to_bytes()  # Before protocol 31.
+        if spec.start.checkpoint not in (digest_blob(manifest), digest_blob(older_manifest)):
             raise ConfigError(f"the reference model, {name}, has changed since the run; {way_out}")
     return weights, name
 

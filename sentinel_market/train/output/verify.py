@@ -30,6 +30,8 @@ _NOT_IN_CHECKPOINT: Final = re.compile(
     rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|rollouts/step-\d+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
 )
 """The files that a result may have besides its weights. Any other could change what `transformers` loads."""
+_BLOB: Final = re.compile(rf"({BEST_FOLDER}/)?{BLOBS_FOLDER}/[0-9a-f]{{64}}")
+"""The optimizer state may be added to a result. A blob is read only by a digest that leads back to the record."""
 
 
 def find_changes(folder: Path) -> list[str]:
@@ -54,7 +56,7 @@ def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
     if (folder / RECORD_FILE).read_bytes() != record.to_bytes():
         yield f"{RECORD_FILE} was changed"
     present = list_result_files(folder)
-    yield from (f"{name} was added" for name in present if name not in record.files)
+    yield from (f"{name} was added" for name in present if name not in record.files and not _BLOB.fullmatch(name))
     for name, digest in record.files.items():
         if name not in present or not present[name].is_file():
             yield f"{name} is missing"

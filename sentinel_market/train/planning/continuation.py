@@ -27,7 +27,7 @@ from sentinel_market.engine.steps.inputs import read_corpus, training_config
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
-from sentinel_market.train.output.blobs import read_checkpoint_blobs
+from sentinel_market.train.output.blobs import has_optimizer_state, read_checkpoint_blobs
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
@@ -65,7 +65,7 @@ class EarlierRun:
     blobs: tuple[Blob, ...] = field(repr=False)
 
 
-def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
+def read_earlier_run(result: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
     """Read the checkpoint of a result folder.
 
     Args:
@@ -73,14 +73,14 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
             checkpoint is not to be trusted, that is the default.
 
     Raises:
-        ConfigError: The folder is damaged, or the base model's folder has changed.
+        ConfigError: The folder is damaged or lacks the optimizer state, or the base model's folder has changed.
     """
-    last = read_record(folder)
-    if last.continues_from_best and not last.has_best:
-        raise ConfigError(f"the run in {folder} is no success, and its best checkpoint is missing; get it again")
-    if (best or last.continues_from_best) and last.has_best:
-        folder = folder / BEST_FOLDER
+    folder = find_start_folder(result, best=best)
     record = read_record(folder)
+    if not has_optimizer_state(folder, record):
+        raise ConfigError(
+            f"{folder} has only the weights; add the optimizer state with `sentinel job pull JOB {result} --optimizer`"
+        )
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
     source = store.read_source(record.spec) or replace(record.source, is_foreign=True)
     if not source.vocabulary_digest:  # The job was posted from another machine.
@@ -95,6 +95,16 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         start=record.end,
         blobs=tuple(blobs),
     )
+
+
+def find_start_folder(folder: Path, *, best: bool) -> Path:
+    """Return the result itself or its best checkpoint, as `read_earlier_run` chooses. Raises ConfigError."""
+    last = read_record(folder)
+    if last.continues_from_best and not last.has_best:
+        raise ConfigError(f"the run in {folder} is no success, and its best checkpoint is missing; get it again")
+    if (best or last.continues_from_best) and last.has_best:
+        return folder / BEST_FOLDER
+    return folder
 
 
 def require_unchanged_base(model: ModelSection, source: RunSources) -> None:
@@ -242,6 +252,8 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions, *, dry_run: b
     """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
     spec = earlier.spec
     sampling = spec.training.sampling
+    if spec.data.shards and not spec.data.shard_bytes:
+        raise ConfigError("the earlier run's data has the shards of an earlier version; name the data with --data")
     corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
     corpus = corpus.with_reward_data(earlier.reward_data or b"")
     if sampling and not corpus.vocabulary.size:

@@ -103,7 +103,7 @@ def prepare_data(
         # an id that the model lacks. Reading the data back checks for such ids.
         corpus = prepared.corpus
         sizes = {"seq_len": corpus.seq_len, "vocab_size": model.vocab_size}
-        read_shard = make_shard_reader(open_local_shards(corpus), **sizes)
+        read_shard = make_shard_reader(open_local_shards(corpus), **sizes, max_bytes=corpus.shard_bytes)
         try:
             Corpus.from_bytes(corpus.to_bytes(), **sizes, num_shards=len(corpus.shards))
             if not dry_run:

@@ -17,7 +17,7 @@ from sentinel_market.engine.config.spec import ComputeClass, TrainingSection, Tr
 from sentinel_market.engine.conformance.self_test import require_implementation
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.stages.checks import require_portable
-from sentinel_market.estimates.fitting import find_streaming, fit_workload
+from sentinel_market.estimates.fitting import find_streaming, fit_workload, keeps_most_layers
 from sentinel_market.estimates.hardware import MAX_RATE, Hardware
 from sentinel_market.estimates.memory import (
     RESIDENT,
@@ -45,7 +45,7 @@ from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainReq
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 
@@ -125,9 +125,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, m
     if is_cpu(device):  # The processes share the cores on which the speed was measured.
         hardware = hardware.model_copy(update={"fp32_flops": hardware.fp32_flops // len(devices)})
     workload = _fit(spec, hardware, device)
-    # The estimate assumes that either all layers or no layers are recomputed, so take the closer case.
-    total_kept_layers = memory.kept_layers * spec.parallelism.stages
-    if total_kept_layers > spec.model.num_layers / 2:
+    if keeps_most_layers(spec, memory):
         workload = replace(workload, activation_checkpointing=False)
     warnings = (*check_precision(workload), *check_intervals(spec.training.local_steps, run.request.options))
     plan = complete_plan(replace(run, warnings=run.warnings + warnings), spec)
@@ -242,7 +240,9 @@ def _choose_spec(
             if shortage is None:
                 return spec, memory
     assert shortage is not None
-    raise ConfigError(f"this machine has {shortage.reason}; {shortage.way_out}")
+    fits_gpu = memory.device_bytes <= hardware.gpu_bytes
+    reason = add_wsl_hint(shortage.reason) if fits_gpu else shortage.reason
+    raise ConfigError(f"this machine has {reason}; {shortage.way_out}")
 
 
 def _choose_memory(spec: TrainSpec, plans: Sequence[MemoryPlan], hardware: Hardware, *, device: str) -> MemoryPlan:

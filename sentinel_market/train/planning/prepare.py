@@ -166,7 +166,9 @@ def make_request(
         shape = replace(shape, examples=shape.sequences)
         if (corpus.train.targets[:, 0] != IGNORED).any():  # Plain text has a loss from its first token on.
             shape = replace(shape, default_epochs=1)
-    data = DataSection(digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards))
+    data = DataSection(
+        digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards), shard_bytes=corpus.shard_bytes
+    )
     if sampling:
         data = replace(data, reward_digest=digest_blob(corpus.reward_data))
     lengths = corpus.train.lengths(), corpus.validation.lengths()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -13,7 +13,7 @@ from sentinel_market.protocol.costs.storage import plan_storage
 from sentinel_market.utils.blobs import digest_blob
 from testbed.localnet import Party
 from testbed.small_job import DATA, make_spec
-from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status
+from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file
 
 pytestmark = pytest.mark.chain
 STATE_BYTES = 9 << 20
@@ -28,7 +28,7 @@ class Earlier:
         self.job = parties.post_job(model=LARGE_MODEL)
         self.lease = self.job.claim(parties.workers[0], 0)
         self.job.close_round(roster=[self.lease])
-        self.blobs = with_manifest([secrets.token_bytes(state_bytes)])
+        self.blobs = with_manifest([tensor_file("weights").ljust(state_bytes)])
         self.checkpoint = digest_blob(self.blobs[-1])
         server.client(parties.submitter).put_job_file(self.job.id, self.job.spec.to_bytes())
         for blob in self.blobs:
@@ -63,6 +63,25 @@ def test_a_copy_can_be_repeated_and_outlives_the_earlier_job(parties: Parties, s
     for blob in earlier.blobs:
         assert server.client(worker).get_blob(job.id, digest_blob(blob), max_bytes=STATE_BYTES) == blob
     assert server.client(worker).get_job_file(job.read()) == job.spec
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+def test_the_last_merged_update_is_readable_if_it_was_copied(parties: Parties, server: Server, is_copied: bool) -> None:
+    earlier, verifier = Earlier(parties, server), server.client(parties.verifiers[0])
+    update = digest_blob(b"update")
+    earlier.checkpoint = verifier.put_blob(earlier.job.id, with_manifest(earlier.blobs[:1], [update])[-1])
+    if is_copied:
+        verifier.put_blob(earlier.job.id, b"update")
+    earlier.pay()
+    job, worker = earlier.post_next(), parties.workers[1]
+    assert earlier.copy(job) == 200
+    job.accept()
+    job.close_round(checkpoint=earlier.checkpoint, roster=[job.claim(worker, 0)])
+    if not is_copied:  # The manifest names unpaid work of the new job.
+        verifier.put_blob(job.id, b"update")
+
+    for client in (server.client(worker), server.client(parties.submitter)):
+        assert get_status(partial(client.get_blob, job.id, update, max_bytes=99)) == (200 if is_copied else 403)
 
 
 def test_only_those_who_may_download_a_checkpoint_may_start_from_it(parties: Parties, server: Server) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.engine.config.manifest import with_manifest
+from sentinel_market.engine.config.spec import SHARD_MAGIC
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     AnswerMessage,
@@ -161,7 +162,7 @@ def test_naming_an_unpaid_blob_as_a_neighbours_input_does_not_deliver_it(pipelin
 @pytest.mark.parametrize("named_as", ["shard", "merged update"])
 def test_a_submitter_cannot_declare_future_work_an_input(parties: Parties, server: Server, named_as: str) -> None:
     """Training is deterministic, so an unpaid first try reveals the digests that a second job will produce."""
-    shard, state, update = bytes(64), tensor_file("weights"), tensor_file("codes", "scales")
+    shard, state, update = SHARD_MAGIC + bytes(64), tensor_file("weights"), tensor_file("codes", "scales")
     shards = [shard, update] if named_as == "shard" else [shard]
     data = bytes.fromhex("".join(map(digest_blob, shards)))
     start = with_manifest([state], [digest_blob(update)] if named_as == "merged update" else [])

@@ -117,6 +117,23 @@ def test_a_blob_that_is_announced_as_too_large_is_not_read(hostile: HostileServe
         client.get_blob(DIGEST, DIGEST, max_bytes=1000)
 
 
+def test_a_trickle_between_cuts_ends(hostile: HostileServer, client: CoordinatorClient) -> None:
+    def send_one_byte() -> Iterator[bytes]:
+        yield response(b"ab", 206 if "Range" in hostile.requests[-1] else 200)[:-1]
+        raise ConnectionAbortedError
+
+    hostile.answer = send_one_byte
+    with pytest.raises(CoordinatorUnavailableError):
+        client.get_blob(DIGEST, DIGEST, max_bytes=1000)
+    assert len(hostile.requests) == 3
+
+
+def test_an_upload_that_is_never_enough_ends(hostile: HostileServer, client: CoordinatorClient) -> None:
+    hostile.answer = lambda: [response(b'{"start":9000000,"stop":9000001,"is_stored":false}')]
+    with pytest.raises(CoordinatorUnavailableError, match="keeps losing"):
+        client.put_blob(DIGEST, bytes(3_000_000))
+
+
 def test_asking_for_a_blob_keeps_the_connection(hostile: HostileServer, client: CoordinatorClient) -> None:
     hostile.answer = lambda: [OK + b"Content-Length: 1001\r\n\r\n"]
     assert client.has_blob(DIGEST, DIGEST)

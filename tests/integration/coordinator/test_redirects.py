@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 
-from sentinel_market.network.transport.client import CoordinatorClient, _warn_of_store
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.network.transport.downloads import _warn_of_store
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from testbed.small_job import DIGEST
@@ -103,7 +104,7 @@ def test_only_one_redirect_is_followed(coordinator: HostileServer, store: Hostil
     coordinator.answer = store.answer = lambda: [redirect(store.url + SIGNED_PATH)]
     with pytest.raises(CoordinatorUnavailableError, match="307"):
         download(coordinator, store.url)
-    assert len(store.requests) == 1
+    assert len(store.requests) == sum("redirect=true" in request for request in coordinator.requests)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
+from urllib.parse import urlencode
 
 import httpx
 import pytest
@@ -76,6 +77,8 @@ ROUTES = {
     ("GET", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.BLOB_READERS),
     ("HEAD", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.SIZE_READERS),
     ("PUT", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.PARTIES, 204),
+    ("PUT", "/jobs/{job}/uploads/{digest}"): RouteSpec(Audience.PARTIES),
+    ("POST", "/jobs/{job}/uploads/{digest}"): RouteSpec(Audience.PARTIES),
     ("GET", "/jobs/{job}/feed"): RouteSpec(Audience.FEED_READERS),
     ("POST", "/jobs/{job}/feed"): RouteSpec(Audience.PARTIES, 204),
     ("GET", "/jobs/{job}/feed/{digest}"): RouteSpec(Audience.PARTIES),
@@ -109,7 +112,15 @@ ROUTES = {
     ("GET", "/api/runs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/runs/{pool}"): RouteSpec(Audience.ANYBODY),
 }
-QUERY = {"after": "0", "wait": "0", "page": "1", "origin": "https://a.example"}
+QUERY = {
+    "after": "0",
+    "wait": "0",
+    "page": "1",
+    "origin": "https://a.example",
+    "size": str(len(DATA)),
+    "start": "0",
+    "part_digest": digest_blob(DATA),
+}
 """Valid query parameters, including all that a route requires."""
 OPERATIONS = {
     (method.upper(), path): operation
@@ -180,6 +191,7 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
     }
     bodies = {
         "/jobs/{job}/blobs/{digest}": DATA,
+        "/jobs/{job}/uploads/{digest}": DATA,
         "/jobs/{job}/feed": sign_message(parties.verifiers[0].key, job.validation()).envelope.to_bytes(),
         "/jobs/{job}/file": job.spec.to_bytes(),
         "/rpc": b'{"method": "eth_chainId"}',
@@ -225,7 +237,7 @@ def test_no_body_is_read_before_its_sender_is_authorized_and_its_size_is_checked
         authorization = prepared.server.headers(party)["Authorization"]
         headers = f"Host: x\r\nAuthorization: {authorization}\r\nExpect: 100-continue\r\nContent-Length: {size}"
         with socket.create_connection(("127.0.0.1", prepared.server.running.port), timeout=60) as sock:
-            sock.sendall(f"{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+            sock.sendall(f"{method} {path}?{urlencode(QUERY)} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
             return int(sock.recv(4096)[9:12])
 
     worker, stranger = parties.workers[0], parties.outsider

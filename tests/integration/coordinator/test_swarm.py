@@ -106,11 +106,13 @@ def test_a_record_delivers_the_merged_update_and_one_update_of_each_paid_worker(
     assert swarm.has(paid, late) == [True, True]
 
 
-def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkpoint(
-    parties: Parties, server: Server
+def test_workers_updates_go_with_their_round_and_merged_ones_once_a_checkpoint_is_smaller(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm = Swarm(parties, server, checkpoint_steps=8)
-    first, second, third = swarm.put_manifest(), swarm.put_manifest(with_state=True), swarm.put_manifest()
+    monkeypatch.setattr("sentinel_market.coordinator.services.retention.count_catch_up_updates", lambda _: 2)
+    swarm = Swarm(parties, server, checkpoint_steps=4)
+    first, second, third = (swarm.put_manifest(with_state=True) for _ in range(3))
+    (first_state,) = CheckpointManifest.from_bytes(swarm.client.get_blob(swarm.job.id, first[0], max_bytes=4096)).stages
     pinned = swarm.send(1)
     swarm.send(0, blob=pinned, run="ee" * 32, cursor=40)
     swarm.send(0, blob=first[1])
@@ -123,6 +125,9 @@ def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkp
     assert not swarm.may_read(parties.submitter, pinned)
 
     swarm.close_round(second[0], 1)
+    wait_until(lambda: swarm.has(first_state) == [False])
+    assert all(swarm.may_read(parties.workers[2], digest) for digest in first)
+
     swarm.send(0)
     swarm.close_round(third[0], 0)
     wait_until(lambda: not any(swarm.has(again, *first)))

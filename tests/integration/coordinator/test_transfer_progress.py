@@ -38,3 +38,13 @@ def test_only_a_long_transfer_shows_its_progress(
 
     client.get_blob(job.id, digest_blob(DATA), max_bytes=len(DATA))
     assert "Downloading" not in capsys.readouterr().err
+
+
+def test_a_long_series_of_blobs_gets_a_line_a_minute(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(progress, "monotonic", count(step=30).__next__)
+    counter = progress.BlobCounter("Shards", 5)
+    for _ in range(5):
+        counter.advance()
+    assert capsys.readouterr().err.splitlines() == ["Shards: 2 of 5.", "Shards: 4 of 5."]

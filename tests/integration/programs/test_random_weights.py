@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
+from torch.nn import functional
+from transformers import AutoModelForCausalLM
 
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.corpus.sequences import IGNORED, position_ids, token_ids
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import ValidationLossMessage
+from sentinel_market.train.output.weights import trained_tensors, write_full_model
+from testbed.honest import build_stages
 from testbed.market import Market, make_spec
-from testbed.models import CONFIGS, load_test_model
+from testbed.models import ALL_CONFIGS, CONFIGS, chats, load_test_model
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 
 pytestmark = pytest.mark.chain
@@ -37,3 +45,47 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
         signed.message.steps: signed.message.loss / 1e6 for signed in market.messages(job_id, ValidationLossMessage)
     }
     assert nats[16] < nats[0] - 1
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["local steps", "portable", "pipeline"])
+def test_a_swarm_pretrains_a_mixture_of_experts(market: Market, tmp_path: Path, kind: str) -> None:
+    folder = tmp_path / "mixture"
+    folder.mkdir()
+    changes = {"tie_word_embeddings": False, "num_experts": 8, "router_aux_loss_coef": 0.01}
+    (folder / "config.json").write_text(json.dumps(ALL_CONFIGS["qwen3-moe"] | changes))
+    settings: dict[str, Any] = {"local_steps": 3, "optimizer": "muon", "rounds": RoundsSection(steps=3)}
+    if kind == "portable":
+        settings["compute_class"] = portable_class()
+    elif kind == "pipeline":
+        settings = {"stages": 2}
+    model = load_test_model(folder, method="full")
+    spec = make_spec(model, steps=18, replicas=2, bits=4, learning_rate=0.02, audit="all", **settings)
+    verifier = market.start_verifier().party
+    for slot in range(2 * spec.parallelism.stages):
+        market.start_worker(slot=slot)
+    job_id = market.post(spec, [verifier])
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)  # All pay is released, so every update has passed its audit.
+    assert not dropped_accounts(market, records)
+
+    def read_losses() -> dict[int, float]:
+        messages = [signed.message for signed in market.messages(job_id, ValidationLossMessage)]
+        return {message.steps: message.loss / 1e6 for message in messages}
+
+    market.wait_until(lambda: 18 in read_losses())
+    nats = read_losses()
+    assert nats[18] < nats[0] - 1
+
+    weights = [state.weights for state in market.checkpoint(records[-1], build_stages(spec))]
+    write_full_model(folder, model, trained_tensors(model, weights))
+    network = AutoModelForCausalLM.from_pretrained(folder)
+    validation = chats().validation
+    tokens, targets = validation.take(list(range(min(len(validation), spec.training.eval_sequences))))
+    logits = network(token_ids(tokens), position_ids=position_ids(starts=tokens < 0), use_cache=False).logits
+    loss = functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), ignore_index=IGNORED).item()
+    print(f"{kind}: from {nats[0]:.6f} to {nats[18]:.6f}, and {loss:.6f} in transformers")  # noqa: T201
+    assert loss == pytest.approx(nats[18], abs=5e-3 if kind == "portable" else 1e-5)

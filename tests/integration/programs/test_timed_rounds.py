@@ -54,7 +54,7 @@ def name_stage() -> str:
 def test_a_slow_worker_is_audited_and_paid_for_the_steps_that_fit(market: Market, tmp_path: Path) -> None:
     model = load_test_model(write_model(tmp_path / "model", "llama-3.2"), method="full")  # Its embedding is tied.
     rounds = RoundsSection(steps=3, seconds=ROUND_SECONDS)
-    spec = make_spec(model, steps=8, replicas=2, local_steps=3, optimizer="muon", audit="all", rounds=rounds)
+    spec = make_spec(model, steps=8, replicas=2, local_steps=3, optimizer="muon", bits=1, audit="all", rounds=rounds)
     verifier = market.start_verifier().party
     market.start_worker(slot=0, trainer=SlowTrainer)
     market.start_worker(slot=1, trainer=StreamingTrainer)

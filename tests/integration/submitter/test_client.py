@@ -39,7 +39,6 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import write_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
@@ -437,7 +436,7 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
         sam.publish(worker, "worker")
     options = {"steps": 8, "replicas": 2, "local_steps": 2, "seq_len": 64, "batch_size": 16, "audit": "all"}
     quote = sam.quote(Options(**options, keep_history=True))
-    assert sharded_bytes(quote.spec) > 1_000_000
+    assert sharded_bytes(quote.spec) > 500_000
 
     sam.market.start_verifier(sam.verifier)
     job = sam.client.post(quote)
@@ -625,7 +624,7 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
     sentinel("model", "verify", "model", "--chain")
 
     with (
-        patch("sentinel_market.submitter.pull._write_best", return_value=None),
+        patch("sentinel_market.submitter.pull._find_best_record", return_value=None),
         patch("sentinel_market.submitter.pull._write_subfolder", side_effect=OSError("The disk is full")),
     ):
         assert sam.client.job(1).result("small-disk").steps == 16
@@ -639,6 +638,8 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
         sam.client.job(1).result("stopped")
     assert read_record(Path("stopped")).steps == 16
     assert not list(Path("stopped").glob("checkpoint-*"))
+    sam.client.job(1).result("stopped")
+    assert len(list(Path("stopped").glob("checkpoint-*"))) == 2
 
 
 @pytest.mark.soak
@@ -656,7 +657,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     reports = list(sam.post(quote).follow(interval=0.5))
     assert reports[-1].step == 10
     assert reports[-1].notes == ()
-    record = sam.client.job(1).result("model")
+    record = sam.client.job(1).result("model", optimizer=True)
 
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
     with closing(LocalRun(replace(plan, spec=record.spec), Path("local"))) as run:
@@ -680,10 +681,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     sentinel("job", "continue", "earlier", "--yes", "--out", "continued")
     sentinel("job", "pull", "2", "again")
     sentinel("model", "verify", "again", "--chain")
-    stages = [
-        read_checkpoint_blobs(Path(name), record.spec, read_record(Path(name)).checkpoint)[0]
-        for name in ("model", "continued")
-    ]
+    stages = [sam.client.read_checkpoint(name).blobs[0] for name in ("model", "continued")]
     assert stages[0] == stages[1]
 
 
@@ -692,6 +690,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
 @pytest.mark.timeout(600)
 def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_optimizer(sam: Submitter) -> None:
     def read_state(folder: str) -> Checkpoint:
+        sam.client.read_checkpoint(folder)  # This adds the optimizer state to the result of a job.
         record = read_record(Path(folder))
         return read_checkpoints(Path(folder), record.spec, record.checkpoint)[0]
 

@@ -15,9 +15,11 @@ from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.submitter import Options, Quote, transfers
+from sentinel_market.submitter.download import download_checkpoint
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.throttle import Throttle
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from testbed.jobs_on_chain import accept_job, make_record, send_record
 from tests.integration.submitter.test_client import Submitter
@@ -62,21 +64,23 @@ def test_a_repeated_command_finishes_the_copy_of_the_checkpoint_that_was_paid_fo
     blobs = first.record(4)
     transferred: list[int] = []
     with monkeypatch.context() as patch:
-        patch.setattr(CoordinatorClient, "_count_chunk", lambda _, __, size: transferred.append(size))
+        patch.setattr(Throttle, "wait", lambda _, size: transferred.append(size))
         with monkeypatch.context() as outage:
             outage.setattr(transfers, "_UPLOAD_ATTEMPTS", 1)
             outage.setattr(CoordinatorClient, "put_job_file", Mock(side_effect=CoordinatorUnavailableError("away")))
             with pytest.raises(CoordinatorUnavailableError, match="Run the same command again"):
                 sam.post(first.quote_next())
         with monkeypatch.context() as verifier:
-            verifier.setattr(CoordinatorClient, "_count_chunk", Mock())
+            verifier.setattr(Throttle, "wait", Mock())
             first.record(2)
         quote = first.quote_next()
         assert sam.post(quote).number == 2
 
     assert (quote.spec.start.steps, sam.client.job(2).history().spec.start.steps) == (6, 4)
     assert len(quote.data) <= sum(transferred) < len(quote.data) + len(blobs[0]) // 10
-    assert list(sam.client.job(2).download_start()) == blobs
+    weights, _ = sam.client.job(2).download_start()
+    assert 3 * len(weights) < len(blobs[0])
+    assert download_checkpoint(sam.client.job(2).history(), 0) == blobs
 
 
 def test_a_job_whose_checkpoint_has_gone_since_the_quote_is_refunded(sam: Submitter) -> None:
@@ -107,5 +111,5 @@ def test_a_checkpoint_that_cannot_be_rebuilt_gives_way_to_the_newest_stored_one(
     spec = sam.post(first.quote_next()).history().spec
 
     assert (spec.version, spec.start.steps, spec.training.steps) == (PROTOCOL_VERSION, 4, 6)
-    assert list(sam.client.job(2).download_start()) == blobs
+    assert download_checkpoint(sam.client.job(2).history(), 0) == blobs
     assert "has 6 steps, and its newest stored checkpoint has 4" in caplog.text

@@ -92,6 +92,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     assert check.problems == ()
     assert check.confirmed_by_chain
 
+    pull_result(history, folder, source=run.source, optimizer=True)
     start, blobs = run.end, read_checkpoint_blobs(folder, spec, run.checkpoint)
     second = replace(spec, start=start, training=replace(spec.training, steps=2))
     pull_result(

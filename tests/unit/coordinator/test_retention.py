@@ -11,6 +11,8 @@ from sentinel_market.coordinator.services.blob_kinds import (
     is_update,
     may_be_shard,
 )
+from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.payloads import encode_merged, encode_update, save_output
 from sentinel_market.engine.steps.step import Update
@@ -53,6 +55,7 @@ def test_no_result_of_training_passes_for_a_shard() -> None:
     assert not may_be_shard(save_output(MicrobatchOutput(activation=ones)))
 
 
-def test_a_shard_may_begin_with_the_token_whose_bytes_open_a_json_object() -> None:
-    tokens = torch.tensor([80, 0, int.from_bytes(b'{"', "little"), 7], dtype=torch.int32)
-    assert may_be_shard(tokens.numpy().tobytes())
+def test_only_an_encoded_shard_passes_for_one() -> None:
+    tokens = torch.ones((1, 4), dtype=torch.int32)
+    assert may_be_shard(encode_shard(Sequences(tokens, tokens))[:16])
+    assert not may_be_shard(tokens.numpy().tobytes())

@@ -77,10 +77,18 @@ def assert_tight_bound(estimate: int) -> None:
     assert estimate / 3 < peak <= estimate
 
 
-@pytest.mark.parametrize("kind", ["bf16", soak("portable")])
+@pytest.mark.parametrize(
+    ("name", "kind", "seq_len"),
+    [
+        ("llama", "bf16", 64),
+        soak("llama", "portable", 64),
+        soak("experts", "bf16", 8192),
+        soak("experts", "portable", 64),
+    ],
+)
 @on_gpu(LARGE_CARD)
-def test_local_steps_with_muon(kind: str) -> None:
-    spec = make_spec("llama", kind, seq_len=64, method="full", replicas=2, local_steps=2, optimizer="muon")
+def test_local_steps_with_muon(name: str, kind: str, seq_len: int) -> None:
+    spec = make_spec(name, kind, seq_len=seq_len, method="full", replicas=2, local_steps=2, optimizer="muon")
     spec = replace(spec, model=replace(spec.model, digest=""))
     stage, config = make_stage(spec, 0, "cuda", group=memory.RESIDENT), training_config(spec)
     tokens = torch.ones(1, spec.model.seq_len, dtype=torch.int64)

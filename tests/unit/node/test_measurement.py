@@ -1,9 +1,14 @@
-"""The machine that a program lists after a restart."""
+"""The machine that a program lists at its first start, and after a restart."""
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.compute.fusion import Implementation
+from sentinel_market.engine.conformance.self_test import SelfTest
 from sentinel_market.node import measurement
 from testbed.machines import MACHINES
 from testbed.models import cpu_class
@@ -23,3 +28,20 @@ def test_a_busy_verifier_lists_the_disk_that_its_owner_allows_now(
     monkeypatch.setattr(measurement, "usable_disk_bytes", lambda: 900)
 
     assert measurement.measure_machine(participant, max_disk_bytes=limit).disk_bytes == listed
+
+
+@pytest.mark.parametrize(("device", "can_compile"), [("cuda", True), ("cuda", False), ("cpu", True)])
+def test_only_a_gpu_compiles_before_it_is_measured_and_says_what_a_failure_costs(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, device: str, can_compile: bool
+) -> None:
+    calls = Mock()
+    calls.run_self_test.return_value = SelfTest(Implementation(compiled=can_compile))
+    calls.measure_devices.return_value = MACHINES["24gb"]
+    monkeypatch.setattr(measurement, "run_self_test", calls.run_self_test)
+    monkeypatch.setattr(measurement, "measure_devices", calls.measure_devices)
+
+    measurement.measure_for_listing(Devices(device))
+
+    compiles = [call.kwargs.get("compiles", False) for call in calls.mock_calls]
+    assert compiles == ([True, False] if device == "cuda" else [False])
+    assert ("4 times as much" in caplog.text) == (not can_compile)

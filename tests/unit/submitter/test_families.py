@@ -57,7 +57,7 @@ def test_experts_count_in_full_for_memory_and_by_their_share_for_compute(tmp_pat
         ("qwen3.5", {"objective": "dpo", "rows": PAIRS}, "--objective sft"),
         ("qwen3.5", {"target_modules": ["q_proj"], "stages": 4}, "stage 0 of 4"),
         ("gemma-4-e2b", {"stages": 2}, "--stages 1"),
-        ("mixtral", {"method": "full"}, "--method lora"),
+        ("gemma-4-moe", {"method": "full"}, "--method lora"),
         ("mixtral", {"target_modules": ["gate"]}, "'gate'.*q_proj.*experts"),
         ("llama-3.2", {"target_modules": ["experts"]}, "'experts'"),
         ("llama-3.2", {"target_modules": ["q_proj"], "method": "full"}, "--method lora"),

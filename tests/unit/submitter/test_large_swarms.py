@@ -20,6 +20,7 @@ from lab.bench.large_swarms import (
     make_smallest_request,
     resident_seconds,
 )
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.judges import list_able_judges
@@ -30,6 +31,7 @@ from sentinel_market.submitter.quoting.listings import find_worker_misfit
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.submitter.quoting.swarm import write_spec
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import estimate_job
@@ -38,6 +40,7 @@ from verifier.jobs.acceptance import require_fair_terms
 from worker.job_selection import require_worthwhile
 
 pytestmark = pytest.mark.slow
+POOL: dict[str, Any] = {"crowdfund": "14d", "title": "A model"}
 FORECASTS = Path(__file__).parents[3] / "docs/forecasts.md"
 
 
@@ -95,6 +98,27 @@ def test_the_default_batch_is_halved_for_machines_with_little_memory() -> None:
 
     assert [len(plan.workers) for plan in plans] == [REPLICAS, REPLICAS]
     assert 2 * plans[0].spec.training.batch_size == plans[1].spec.training.batch_size
+
+
+def draft_job(name: str, **options: Any) -> TrainSpec:
+    request = make_large_request(name, local_steps=500, **options)
+    plan = smallest_plan(name)
+    return write_spec(request, plan.spec.compute_class, plan.workload)
+
+
+def test_a_pool_takes_the_largest_batch_that_a_pc_with_32_gb_holds() -> None:
+    pool = draft_job("4B", **POOL)
+    larger = draft_job("4B", batch_size=pool.training.batch_size + 1, **POOL)
+    pc = SMALLEST_MACHINES["4B"].model_copy(update={"host_bytes": 27 * 10**9})
+
+    assert machines.find_worker_shortage(pool, pc) is None
+    assert machines.find_worker_shortage(larger, pc)
+    assert draft_job("4B").training.batch_size > pool.training.batch_size >= 32
+
+
+@pytest.mark.parametrize("name", ["1.1B", "8B"])
+def test_a_pool_keeps_its_batch_if_that_fits_or_none_does(name: str) -> None:
+    assert draft_job(name, **POOL).training == draft_job(name).training
 
 
 def test_the_forecasts_have_the_calculated_requirements() -> None:

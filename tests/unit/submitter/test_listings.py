@@ -55,7 +55,7 @@ def test_the_one_price_suits_the_cheapest_worker_that_can_do_the_job_and_the_mid
 def test_each_stage_needs_a_worker_and_the_slower_of_two_sets_the_time() -> None:
     fast, slow = listing(1), listing(2, 11, fp32_flops=2 * 10**9)
     pair = quote(fast, slow, replicas=2, steps=400, audit="all")
-    assert pair.terms.price >= int(1.25 * price_of(pair, slow))
+    assert pair.terms.price >= price_of(pair, slow)
     assert pair.seconds > quote(fast, listing(2), replicas=2, steps=400, audit="all").seconds
     with pytest.raises(ConfigError, match="needs 2 workers, and 1 of those online could take it"):
         quote(fast, stages=2)

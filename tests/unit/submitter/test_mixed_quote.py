@@ -14,10 +14,12 @@ from sentinel_market.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.judges import require_judges
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.pricing import accepted_price, plan_terms, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.summary import describe_job
+from sentinel_market.submitter.quoting.swarm import without_outliers
 from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job, estimate_rent
 from tests.unit.submitter.support import CLASSES, PORTABLE, listing, online_market, quote
 
 pytestmark = pytest.mark.slow
@@ -55,6 +57,41 @@ def test_five_cards_of_the_verifiers_model_make_sixteen_half_again_as_fast(mixed
     assert len(mixed.workers) == len(portable.workers) == 16
     assert portable.seconds > 1.5 * mixed.seconds
     assert simulate(mixed).seconds == pytest.approx(mixed.seconds, rel=0.1)
+
+
+def test_every_step_has_the_native_price_and_every_default_worker_accepts_it(crowd: JobRequest, mixed: JobPlan) -> None:
+    price = plan_terms(mixed, crowd.options, crowd.market).price
+
+    assert price == pytest.approx(worker_price(mixed.spec.by_class[0], mixed.workers), rel=0.01)
+    assert all(accepted_price(mixed.spec, worker) <= price for worker in mixed.workers)
+
+
+def test_64_mixed_cards_cost_about_twice_the_rent_at_most() -> None:
+    request = make_default_request(64, 20, tokens=TOKENS)
+    plan = plan_job(request)
+
+    assert len(plan.workers) == 64
+    assert estimate_job(request, plan).price <= 2.2 * estimate_rent(request).price
+
+
+@pytest.mark.parametrize("num_firm", [1, 11])
+def test_portable_workers_with_their_own_minimum_raise_the_price_only_as_a_majority(
+    crowd: JobRequest, mixed: JobPlan, num_firm: int
+) -> None:
+    by_speed = sorted(mixed.workers, key=lambda worker: worker.machine.half_flops)
+    firm = [worker.model_copy(update={"has_default_price": False}) for worker in by_speed[:num_firm]]
+    plan = without_outliers(crowd, replace(mixed, workers=(*firm, *by_speed[num_firm:])))
+    price, native_price = (plan_terms(item, crowd.options, crowd.market).price for item in (plan, mixed))
+
+    assert (price > native_price) == (num_firm == 11)
+    assert len(plan.workers) > 8
+    assert all(accepted_price(plan.spec, worker) <= price for worker in plan.workers)
+
+
+def test_free_workers_do_not_set_a_price_that_shuts_out_later_ones(crowd: JobRequest, mixed: JobPlan) -> None:
+    free = tuple(worker.model_copy(update={"hourly_price": 0}) for worker in mixed.workers)
+    price = plan_terms(replace(mixed, workers=free), crowd.options, crowd.market).price
+    assert all(accepted_price(mixed.spec, worker) <= price for worker in mixed.workers)
 
 
 def test_one_fast_card_does_not_shut_out_a_slow_crowd() -> None:

@@ -10,7 +10,7 @@ import pytest
 from lab.bench.swarm_price import make_scaling_request
 from sentinel_market.protocol.market import Terms
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost, worker_price
+from sentinel_market.submitter.quoting.pricing import accepted_price, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration
@@ -57,6 +57,7 @@ def test_a_swarm_that_an_eighth_could_not_finish_needs_a_given_deadline() -> Non
 
 
 def test_a_swarm_has_one_price_also_with_a_budget_or_a_given_price(plan: JobPlan) -> None:
+    plan = replace(plan, spec=plan.spec.by_class[-1])  # A mixed job has no margin that a budget could remove.
     usual = terms_of(plan)
     budget = total_cost(usual, usual.price, REQUEST.market.fee_bps) * 9 // 10**19
     reduced, given = terms_of(plan, budget=str(budget)), terms_of(plan, price="1")
@@ -70,7 +71,7 @@ def test_a_swarm_that_is_quoted_before_its_workers_come_suits_cards_of_both_clas
     terms = plan_terms(plan, request.options, request.market)
     assert terms.replicas == 64
     assert len(plan.spec.classes) == 2
-    assert worker_price(plan.spec, REQUEST.market.list_online("worker")) <= terms.price
+    assert all(accepted_price(plan.spec, worker) <= terms.price for worker in REQUEST.market.list_online("worker"))
 
 
 def test_the_summary_has_both_times_and_one_price() -> None:

@@ -30,7 +30,7 @@ from sentinel_market.submitter.quoting.quote import check_samples
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.amounts import format_amount
-from sentinel_market.utils.errors import ConfigError, SpecError
+from sentinel_market.utils.errors import ConfigError, SpecError, UserError
 from sentinel_market.utils.text import format_duration
 from tests.unit.submitter.support import continue_from, network, quote, summary_text
 from tests.unit.worker.support import accepted_job
@@ -114,6 +114,17 @@ def test_a_short_trial_has_the_optimizer_of_the_long_run(home: JobPlan) -> None:
 
 def test_muon_gets_local_steps_even_in_a_brief_job() -> None:
     assert plan_job(request_at_home(steps=8, optimizer="muon")).spec.training.local_steps == 2
+
+
+def test_1_bit_gets_local_steps_even_in_a_brief_job_of_adamw() -> None:
+    training = plan_job(request_at_home(steps=8, optimizer="adamw", bits=1)).spec.training
+    assert (training.bits, training.local_steps) == (1, 2)
+
+
+@pytest.mark.parametrize("options", [{"replicas": 1}, {"local_steps": 1}, {"stages": 2}])
+def test_1_bit_is_refused_without_local_steps(options: dict[str, int]) -> None:
+    with pytest.raises(UserError, match="bits is 1"):
+        plan_job(request_at_home(optimizer="adamw", bits=1, **options))
 
 
 def test_the_local_steps_are_twice_those_of_the_median_worker(home: JobPlan) -> None:

@@ -308,3 +308,18 @@ def test_a_job_has_one_device() -> None:
     hostile = replace(spec, parallelism=replace(spec.parallelism, devices=2))
     with pytest.raises(SpecError, match="devices is 2"):
         JobSpec.from_bytes(hostile.to_bytes())
+
+
+@pytest.mark.parametrize("name", ["cuda:0", "cpu"])
+def test_a_transfer_that_hangs_between_gpus_names_the_way_out(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    group = mock.Mock(_device=name)
+    group._group.size.return_value = 1
+    group._group.rank.return_value = 0
+    group._group.broadcast.return_value.is_completed.side_effect = [False, True]
+    gradient = mock.Mock()
+    gradient.to.return_value.to_tensors.return_value = {"codes": torch.zeros(1)}
+    monkeypatch.setattr(data_parallel, "START_SECONDS", 0)
+
+    with pytest.raises(ProcessFailedError) as failure:
+        data_parallel._Group.exchange(group, [gradient])
+    assert ("NCCL_P2P_DISABLE=1" in str(failure.value)) == (name != "cpu")

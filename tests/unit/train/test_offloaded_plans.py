@@ -18,7 +18,7 @@ from tests.support.variants import soak
 pytestmark = pytest.mark.slow
 
 CARD = MACHINES["24gb"]
-RAM_BYTES = {"1.1B": 24 * 10**9, "4B": 64 * 10**9, "8B": 128 * 10**9}
+RAM_BYTES = {"1.1B": 12 * 10**9, "4B": 27 * 10**9, "8B": 48 * 10**9}
 
 
 @pytest.mark.parametrize("kind", ["bf16", "portable"])
@@ -29,7 +29,8 @@ def test_a_card_that_cannot_hold_a_model_streams_it(name: str, kind: str) -> Non
     for resident, streamed in (as_worker, as_verifier, list_local_plans(spec, on_gpu=True)):
         assert streamed.device_bytes <= CARD_BYTES[name] < resident.device_bytes
         assert streamed.group == spec.training.num_microbatches
-    assert max(as_worker[-1].host_bytes, as_verifier[-1].host_bytes) <= RAM_BYTES[name]
+    assert as_worker[-1].host_bytes <= RAM_BYTES[name]
+    assert as_verifier[-1].host_bytes <= 4 / 3 * RAM_BYTES[name]
 
 
 def test_other_full_training_does_not_stream() -> None:

@@ -90,7 +90,7 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"tokens": "1K", "epochs": 3}, "--tokens 1000"),
         ({"schedule": "constant", "decay_steps": 5}, "a constant schedule has no --decay-steps 5"),
         ({"steps": True}, "steps is True; it must be an integer from 1 to 100,000,000"),
-        ({"bits": 3}, "bits is 3; it must be one of 2, 4, 8, 32"),
+        ({"bits": 3}, "bits is 3; it must be one of 1, 2, 4, 8, 32"),
         ({"target_modules": 7}, "target_modules is 7; it must be a list of strings"),
         ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
         ({"verifiers": ["bob"]}, "verifiers is ['bob']; it must be a list of addresses"),

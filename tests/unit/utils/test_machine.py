@@ -14,10 +14,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.estimates.memory import RESIDENT, MemoryPlan
+from sentinel_market.estimates.placement import require_free_memory
 from sentinel_market.network.chain.journal import Journal, JournalEntry
 from sentinel_market.utils import memory
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import describe_os_error, sqlite_os_error, write_atomically
 from sentinel_market.utils.memory import free_memory
+from verifier.jobs.acceptance import require_room
+from verifier.jobs.capacity import Resources
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -111,3 +116,19 @@ def test_native_windows_is_sent_to_wsl2() -> None:
     (sentence,) = result.stderr.splitlines()
     assert result.returncode != 0
     assert "WSL2" in sentence
+
+
+@pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.12.0-amd64"])
+@pytest.mark.parametrize(("host_bytes", "gpu_bytes"), [(10**15, 0), (0, 10**15)])
+def test_only_a_lack_of_ram_under_wsl_names_its_setting(
+    monkeypatch: pytest.MonkeyPatch, release: str, host_bytes: int, gpu_bytes: int
+) -> None:
+    monkeypatch.setattr("platform.release", lambda: release)
+    with pytest.raises(ConfigError) as training:
+        require_free_memory([MemoryPlan(RESIDENT, host_bytes, gpu_bytes)], "cpu")
+    with pytest.raises(ConfigError) as verifying:
+        require_room(
+            Resources(host_bytes=host_bytes, gpu_bytes=gpu_bytes), Resources(), backlog_seconds=0, seconds_left=1
+        )
+    for error in (training.value, verifying.value):
+        assert (".wslconfig" in str(error)) == ("WSL" in release and host_bytes > 0)

@@ -175,7 +175,7 @@ def test_a_full_token_table_drops_the_ids_that_it_has_not_seen_for_longest() -> 
     assert table.compare(tokens(1024)) is None
 
 
-@pytest.mark.parametrize("bits", [2, 4, 8, 32])
+@pytest.mark.parametrize("bits", [1, 2, 4, 8, 32])
 def test_single_elements_of_a_gradient_decode_as_the_whole_does(bits: int) -> None:
     gradient = quantize_gradient(torch.randn(3 * BLOCK_SIZE), bits)
     indices = torch.randperm(3 * BLOCK_SIZE).view(-1, 16)

@@ -56,8 +56,8 @@ def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short:
         spec, rounds=replace(spec.rounds, timeout_seconds=STALL_TIMEOUT_SECONDS + (short == "timeout_seconds"))
     )
     least = {
-        "verifier_price": price,
-        "start_fee": fees.min_start_fee(spec, 1, **costs, start_seconds=5),
+        "verifier_price": fees.divide_up(4 * price, 5),
+        "start_fee": fees.divide_up(4 * fees.min_start_fee(spec, 1, **costs, start_seconds=5), 5),
     }
     terms = replace(accepted_job(stages=2).terms, **{name: least[name] - (name == short) for name in least})
     subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)

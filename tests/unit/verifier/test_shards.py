@@ -14,6 +14,7 @@ import torch
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
+from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.engine.corpus.shards import make_shard_reader
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.engine.values.batches import shuffled_rows
@@ -46,10 +47,12 @@ def post_shards(post_job: StartJob, lora: ModelSection, monkeypatch: pytest.Monk
         rows = torch.randint(10, (8, 2, 2, lora.seq_len), generator=torch.Generator().manual_seed(0), dtype=torch.int32)
         if malformed is not None:
             rows[shuffled_rows(0, 0, len(rows))[malformed], 0, 0, 0] = lora.vocab_size
-        blobs = {digest_blob(blob): blob for blob in (shard.numpy().tobytes() for shard in rows)}
+        blobs = {digest_blob(blob): blob for blob in (encode_shard(Sequences(*shard.unbind(1))) for shard in rows)}
         rest = Sequences(*torch.ones((2, 2, lora.seq_len), dtype=torch.int32))
-        read_shard = make_shard_reader(blobs.get, seq_len=lora.seq_len, vocab_size=lora.vocab_size)
-        job = post_job(corpus=Corpus(rest, rest, shards=tuple(blobs), read_shard=read_shard), **options)
+        size = max(map(len, blobs.values()))
+        read_shard = make_shard_reader(blobs.get, seq_len=lora.seq_len, vocab_size=lora.vocab_size, max_bytes=size)
+        corpus = Corpus(rest, rest, shards=tuple(blobs), shard_bytes=size, read_shard=read_shard)
+        job = post_job(corpus=corpus, **options)
         job.storage.blobs.update(blobs)
         return job, list_shards(job.spec, job.corpus, range(8))
 

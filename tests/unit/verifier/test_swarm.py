@@ -28,6 +28,7 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
 )
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.ema_check import EmaFlag, EmaResult
 from sentinel_market.verification.ema_metrics import TensorStream
 from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
@@ -424,9 +425,23 @@ def test_a_verifier_that_has_missed_rounds_follows_the_merged_updates(start_job:
     assert job.records[-1].cursors == (6, 6)
 
 
-def test_a_job_that_continues_a_swarm_keeps_the_manifest_of_its_start(post_job: StartJob) -> None:
+def test_no_record_vouches_for_false_weights_in_a_starting_manifest(post_job: StartJob) -> None:
+    job = post_job()
+    state = Checkpoint.initial(job.build_stages()[0], 1).to_bytes()
+    manifest = CheckpointManifest(stages=(digest_blob(state),), weights=(JOB,)).to_bytes()
+    job.spec = job.storage.spec = replace(job.spec, start=StartSection(checkpoint=digest_blob(manifest)))
+    job.storage.blobs |= {digest_blob(blob): blob for blob in (state, manifest)}
+
+    with pytest.raises(MalformedError, match="other weights"):
+        job.start()
+
+
+@pytest.mark.parametrize("names_weights", [True, False])
+def test_a_job_that_continues_a_swarm_keeps_the_manifest_of_its_start(post_job: StartJob, names_weights: bool) -> None:
     job = post_job()
     blobs = with_manifest([Checkpoint.initial(job.build_stages()[0], 1).to_bytes()], updates=[JOB])
+    if not names_weights:
+        blobs[-1] = CheckpointManifest(stages=(digest_blob(blobs[0]),), updates=(JOB,)).to_bytes()
     job.spec = job.storage.spec = replace(job.spec, start=StartSection(checkpoint=digest_blob(blobs[-1])))
     job.storage.blobs |= {digest_blob(blob): blob for blob in blobs}
 
@@ -437,7 +452,7 @@ def test_a_job_that_continues_a_swarm_keeps_the_manifest_of_its_start(post_job: 
 def test_a_cached_state_needs_only_the_merged_updates_since(start_job: StartJob) -> None:
     job = start_job(replicas=2, rounds=replace(ROUNDS, checkpoint_steps=2))
     job.train_round()
-    cached = CachedState(job.rebuild()[0], steps=2, checkpoint=job.records[-1].checkpoint)
+    cached = CachedState(job.rebuild()[0], steps=2)
     undone = replace(cached, state=replace(cached.state.clone(), weights=-cached.state.weights))
     job.train_round()
     coordinator = Mock(wraps=MemoryCoordinator(job.storage, ""))

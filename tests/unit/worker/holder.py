@@ -12,7 +12,7 @@ from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES, JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from testbed.in_memory import JOB
@@ -22,6 +22,7 @@ from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError
 from worker.solo import train_run
+from worker.state import StageState
 from worker.swarm import SwarmMember
 
 
@@ -106,4 +107,5 @@ class Holder:
             pay_tracker=self.pay,
             trainer=self.stage,
             corpus=corpus,
+            state=StageState(self.session, self.stage, max_disk_bytes=DEFAULT_MAX_DISK_BYTES),
         )

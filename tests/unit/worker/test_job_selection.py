@@ -56,17 +56,20 @@ def test_a_deposit_above_that_of_the_network_is_refused() -> None:
         )
 
 
-def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(lora: ModelSection) -> None:
+@pytest.mark.parametrize(("is_default", "min_pay"), [(False, 10**12), (True, 4 * 10**11)])
+def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(
+    lora: ModelSection, is_default: bool, min_pay: int
+) -> None:
     spec = make_job_spec(lora)
-    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12)
+    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12, has_default_price=is_default)
 
     def check(price: int) -> int:
         job = accepted_job()
         job = replace(job, terms=replace(job.terms, price=price))
         return require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
 
-    min_price = step_price(policy.hourly_price, worker_seconds(spec, policy.machine))
-    assert check(min_price) >= policy.hourly_price
+    min_price = step_price(min_pay, worker_seconds(spec, policy.machine))
+    assert check(min_price) >= min_pay
     with pytest.raises(ConfigError, match="--min-pay"):
         check(min_price - 1)
 

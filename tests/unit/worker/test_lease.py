@@ -129,7 +129,8 @@ def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob) -> None:
 
 
 def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job: StartJob) -> None:
-    holder, patience = Holder(start_job()), (CONTACT_PERIODS_TO_LEAVE - 1) * CONTACT_SECONDS
+    holder = Holder(start_job(rounds=replace(ROUNDS, seconds=300)))
+    patience = 2 * 300 + (CONTACT_PERIODS_TO_LEAVE - 1) * CONTACT_SECONDS
     for returns in (True, False):
         holder.verifier_state = None
         assert holder.update(CONTACT_SECONDS)
@@ -142,7 +143,7 @@ def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job
 
 
 def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_job: StartJob) -> None:
-    job = start_job()
+    job = start_job(rounds=replace(ROUNDS, seconds=1))
     job.chain.deployment.min_hold_period = 10 * CONTACT_SECONDS
     holder = Holder(job)
     holder.verifier_state = None

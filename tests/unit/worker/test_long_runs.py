@@ -59,6 +59,7 @@ def test_a_throttled_worker_lists_and_logs_the_speed_that_it_delivers(
     assert "benchmark" in caplog.text
     assert listing.machine.fp32_flops == pytest.approx(CPU.fp32_flops / speed.slowdown, rel=1e-3)
     assert speed.slowdown > 50
+    assert listing.has_default_price == has_default_price
     assert listing.hourly_price == (int(HOURLY / speed.slowdown) if has_default_price else HOURLY)
     expected = show_amount(hourly_price(PRICE, 20))
     assert f"(expected: {expected})" in caplog.messages[-1]

@@ -324,7 +324,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Learning rate", f"{training.learning_rate:.3g}"),
         ("Compute class", spec.describe_classes()),
         ("Precision", " and ".join(in_class.training.precision for in_class in spec.by_class)),
-        ("Gradient quantization", f"{training.bits} bits"),
+        ("Gradient quantization", f"{training.bits}-bit"),
         ("Steps per round", f"{spec.round_kind.round_steps():,} per replica"),
         ("Audits", "Every step" if spec.audits_every_step else sampling),
     ]

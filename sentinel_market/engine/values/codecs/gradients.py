@@ -4,6 +4,9 @@ The gradient is a flat vector of N elements, in blocks of 256. Each block has on
 the small integer *code* for which `code * scale` is nearest to it. There is no error feedback. Zero is a code. So zeros
 stay zeros, and no element grows to more than twice its size. Encoding and decoding run on the gradient's device,
 and give the same bits on every machine.
+
+One bit is the exception. Its codes are the signs -1 and 1, so only a whole block of zeros stays zero, and a small
+element can grow to the size of its block's largest.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ _MIN_SCALE = 2.0**-100
 _MAX_SCALE = 2.0**100
 # For Gaussian numbers and three levels, this multiple of the root mean square has the least error (Max, 1960).
 _TERNARY_SCALE = 1.224
+# With 1 bit, a smaller element counts as zero, so that no square is subnormal.
+_MIN_SIGNED = 2.0**-60
 
 
 @dataclass(frozen=True)
@@ -42,9 +47,10 @@ class QuantizedGradient:
     """A gradient of N elements. On a GPU, it can only be dequantized.
 
     Attributes:
-        bits: 8, 4 or 2. A local run can also have 32, which are never sent.
+        bits: 8, 4, 2 or 1. A local run can also have 32, which are never sent.
         codes: uint8, shape [N / 256, 32 * bits]. They are packed as they are sent: each is `code + max_code(bits)`, and
-            the first is in the lowest bits. With 32 bits these are the fp32 elements themselves, shape [N / 256, 256].
+            the first is in the lowest bits. With 1 bit, 0 stands for -1. With 32 bits these are the fp32 elements
+            themselves, shape [N / 256, 256].
         scales: fp32, shape [N / 256, 1]. With 32 bits there are none.
     """
 
@@ -79,7 +85,7 @@ class QuantizedGradient:
         first_bits = elements * self.bits
         packed = self.codes.numpy().take(first_bits >> 3)
         unsigned = (packed >> (first_bits & 7)) & (2**self.bits - 1)
-        codes = unsigned.astype(np.float32) - max_code(self.bits)
+        codes = _to_signed(unsigned.astype(np.float32), self.bits)
         return torch.from_numpy(codes * self.scales.numpy().take(elements // BLOCK_SIZE))
 
     def is_zero(self) -> bool:
@@ -110,7 +116,7 @@ class QuantizedGradient:
         packed = as_array(self.codes)[rows]
         if isinstance(packed, Tensor):
             unsigned = [(packed >> shift) & (2**self.bits - 1) for shift in range(0, 8, self.bits)]
-            return torch.stack(unsigned, dim=2).flatten(1).float() - max_code(self.bits)
+            return _to_signed(torch.stack(unsigned, dim=2).flatten(1).float(), self.bits)
         if self.bits == 8:
             # This is faster than the table. The uint8 difference wraps around, which gives the signed code as int8.
             return (packed - max_code(self.bits)).view(np.int8).astype(np.float32)
@@ -129,7 +135,7 @@ class QuantizedGradient:
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], *, size: int, bits: int) -> QuantizedGradient:
-        """Unpack an untrusted gradient of 8, 4 or 2 bits. `size` is N; both it and `bits` come from the spec.
+        """Unpack an untrusted gradient of at most 8 bits. `size` is N; both it and `bits` come from the spec.
 
         Raises:
             MalformedError: A shape, a type, a code or a scale is not allowed.
@@ -141,8 +147,8 @@ class QuantizedGradient:
         scales = require_tensor(tensors["scales"], "the scales", (num_blocks, 1), dtype=torch.float32)
         if ((scales != 0) & ((scales < _MIN_SCALE) | (scales > _MAX_SCALE))).any():
             raise MalformedError("a scale of the gradient is out of range")
-        # The only invalid code is the one with all bits set.
-        masks = [(2**bits - 1) << shift for shift in range(0, 8, bits)]
+        # The only invalid code is the one with all bits set. Both signs are valid.
+        masks = [] if bits == 1 else [(2**bits - 1) << shift for shift in range(0, 8, bits)]
         for chunk in torch.split(packed, HOST_VECTOR_CHUNK):
             if any((chunk.numpy() & mask).max() == mask for mask in masks):
                 raise MalformedError("a code of the gradient is out of range")
@@ -157,11 +163,16 @@ def _to_blocks(part: slice) -> slice:
 def _lookup_table(bits: int) -> NDArray[np.float32]:
     """Return the codes in each possible byte: shape [256, 8 / bits]."""
     unsigned: NDArray[np.int64] = (np.arange(256)[:, None] >> np.arange(0, 8, bits)) % 2**bits
-    return (unsigned - max_code(bits)).astype(np.float32)
+    return np.asarray(_to_signed(unsigned, bits), dtype=np.float32)
+
+
+def _to_signed(unsigned: Array, bits: int) -> Array:
+    """Return the codes for which the packed numbers stand."""
+    return 2 * unsigned - 1 if bits == 1 else unsigned - max_code(bits)
 
 
 def max_code(bits: int) -> int:
-    """Return the largest code. The smallest is its negative."""
+    """Return the largest code of 2 or more bits. The smallest is its negative."""
     return (1 << (bits - 1)) - 1
 
 
@@ -206,7 +217,7 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
 
     Args:
         gradient: fp32, shape [N]. N is a multiple of 256.
-        bits: 32, 8, 4 or 2.
+        bits: 32, 8, 4, 2 or 1.
 
     Raises:
         NonFiniteError: The gradient contains NaN or Inf.
@@ -219,23 +230,16 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
     codes = blocks.new_zeros(len(blocks), BLOCK_SIZE * bits // 8, dtype=torch.uint8)
     scales = blocks.new_empty(len(blocks), 1)
     codes_per_byte = 8 // bits
-    largest = max_code(bits)
     library: Any = np if gradient.is_cpu else torch
 
     def quantize_chunk(part: slice) -> None:
         rows = _to_blocks(part)
         values = as_array(blocks)[rows]
-        if bits == 2:
-            scale = sqrt(divide(squared_block_norms(gradient[part]), BLOCK_SIZE)) * _TERNARY_SCALE
+        if bits == 1:
+            levels, scale = _round_to_signs(values, library)
         else:
-            scale = divide(library.amax(abs(values), axis=1), largest)
-        is_zero = scale < _MIN_SCALE
-        as_array(scales)[rows, 0] = library.where(is_zero, 0.0, scale)
-        # A block with a tiny scale is divided by infinity, so all its codes are zero.
-        levels = values / library.where(is_zero, math.inf, scale)[:, None]
-        library.round(levels, out=levels)
-        library.clip(levels, -largest, largest, out=levels)
-        levels += largest
+            levels, scale = _round_to_nearest(values, bits, library)
+        as_array(scales)[rows, 0] = scale
         unsigned = library.asarray(levels, dtype=library.uint8)
         packed = as_array(codes)[rows]
         for index in range(codes_per_byte):
@@ -243,6 +247,42 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
 
     map_chunks(quantize_chunk, len(gradient), on_host=gradient.is_cpu)
     return QuantizedGradient(bits, codes, scales)
+
+
+def _round_to_nearest(values: Array, bits: int, library: Any) -> tuple[Array, Array]:
+    """Return the unsigned codes of an array of shape [blocks, 256], and the scales: shape [blocks]."""
+    largest = max_code(bits)
+    if bits == 2:
+        scale = sqrt(divide(_sum_blocks(values * values), BLOCK_SIZE)) * _TERNARY_SCALE
+    else:
+        scale = divide(library.amax(abs(values), axis=1), largest)
+    is_zero = scale < _MIN_SCALE
+    # A block with a tiny scale is divided by infinity, so all its codes are zero.
+    levels = values / library.where(is_zero, math.inf, scale)[:, None]
+    library.round(levels, out=levels)
+    library.clip(levels, -largest, largest, out=levels)
+    levels += largest
+    return levels, library.where(is_zero, 0.0, scale)
+
+
+def _round_to_signs(values: Array, library: Any) -> tuple[Array, Array]:
+    """Like `_round_to_nearest`, for 1 bit.
+
+    The scale is sum(x^2) / sum(|x|), as in DRIVE (Vargaftik et al., https://arxiv.org/abs/2105.08339). The error is
+    then orthogonal to the block. The mean of |x| has a smaller error, but would shorten every step by a third.
+    """
+    sizes = abs(values)
+    is_zero = sizes < _MIN_SIGNED
+    sizes = library.where(is_zero, 0.0, sizes)
+    scale = _sum_blocks(sizes * sizes) / _sum_blocks(sizes).clip(min=_MIN_SIGNED)
+
+    # With a fixed sign for zero, the embedding of an unused token would drift the same way in every update. So zeros
+    # alternate, and the parity of the block's positive elements decides which sign comes first.
+    is_positive = values >= _MIN_SIGNED
+    is_odd_block = (is_positive.sum(axis=1) & 1) == 1
+    is_odd_column = (library.arange(BLOCK_SIZE, device=values.device) & 1) == 1
+    zero_is_positive = is_odd_block[:, None] != is_odd_column
+    return is_positive | (is_zero & zero_is_positive), scale
 
 
 def quantize_chunks(read: Callable[[slice], Tensor], size: int, bits: int) -> QuantizedGradient:

@@ -46,6 +46,7 @@ PACKED[0, SECOND_DOCUMENT] = ~PACKED[0, SECOND_DOCUMENT]
 
 
 ONLY_ADAPTERS = [name for name, config in ALL_CONFIGS.items() if "num_experts" in config or "gemma-4" in name]
+"""`test_balancing` trains all weights of the mixtures, whose gradient has one more loss."""
 QUICK = ("llama-3.2", "gemma-3", "gpt-2", "phi-4-mini", "gemma-4-e2b", "qwen3-moe", "qwen3.5")
 """The others share most of their code with one of these or have another case, so they run only in `make soak`."""
 VARIANTS: dict[str, dict[str, Any]] = {

@@ -25,9 +25,7 @@ from testbed.corpus import small_llama
 from testbed.models import ALL_CONFIGS, to_state_dict
 
 CONFIG = small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
-PRETRAINABLE = [
-    name for name, config in ALL_CONFIGS.items() if "num_experts" not in config and not name.startswith("gemma-4")
-]
+PRETRAINABLE = [name for name in ALL_CONFIGS if not name.startswith("gemma-4")]
 
 
 @pytest.mark.parametrize("num_stages", [2, 3, 4])
@@ -63,6 +61,15 @@ def initialize(folder: Path, config: dict) -> dict[str, torch.Tensor]:
     (folder / "config.json").write_text(json.dumps(config))
     model, _ = resolve_model(ModelSection(name=str(folder), method="full"))
     return to_state_dict(model, [make_initial_weights(model, 0, 1, seed=1)])
+
+
+@pytest.mark.parametrize(("family", "router"), [("mixtral", "gate"), ("gpt-oss", "router")])
+def test_experts_and_routers_start_like_linear_layers(family: str, router: str, tmp_path: Path) -> None:
+    sizes = {"hidden_size": 32, "intermediate_size": 128, "num_hidden_layers": 2, "tie_word_embeddings": False}
+    weights = initialize(tmp_path, ALL_CONFIGS[family] | sizes)
+    expected = {f"{router}.weight": 32**-0.5, "experts.gate_up_proj": 32**-0.5, "experts.down_proj": (128 * 4) ** -0.5}
+    for name, std in expected.items():
+        assert weights[f"model.layers.1.mlp.{name}"].std().item() == pytest.approx(std, rel=0.2), name
 
 
 @pytest.mark.parametrize("family", ["llama-3.2", "gpt-2", "starcoder2"])
@@ -128,10 +135,10 @@ def test_the_saved_settings_are_those_of_the_run(
 
 
 @pytest.mark.parametrize("method", [None, "lora"])
-def test_experts_without_weights_get_one_answer_for_either_method(method: str | None, tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text(json.dumps(ALL_CONFIGS["mixtral"]))
+def test_gemma_4_without_weights_gets_one_answer_for_either_method(method: str | None, tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(ALL_CONFIGS["gemma-4-moe"]))
 
-    with pytest.raises(ConfigError, match="dense architecture") as refusal:
+    with pytest.raises(ConfigError, match="Gemma 4") as refusal:
         prepare_run(str(tmp_path), "unread.txt", TrainOptions(method=method))
 
     assert "--method" not in str(refusal.value)

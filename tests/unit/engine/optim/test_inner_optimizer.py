@@ -89,6 +89,13 @@ def test_a_vanishing_gradient_moves_nothing(size: float) -> None:
     assert orthogonalize(torch.full((4, 8), size), MUON).abs().max() <= 1e12 * size
 
 
+def test_the_rounding_of_the_first_weights_is_not_in_the_pseudo_gradient() -> None:
+    stage = StageModel(MODEL)
+    weights = stage.initial_weights(0)
+    assert not torch.equal(train(stage, replace(MUON, learning_rate=0.0)), weights)
+    assert not stage.compute_pseudo_gradient(weights).any()
+
+
 def test_adamw_steps_all_but_the_hidden_matrices() -> None:
     stage = StageModel(MODEL)
     difference = train(stage, steps=1) - train(stage, replace(MUON, optimizer="adamw"), steps=1)

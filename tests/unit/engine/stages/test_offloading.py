@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 import weakref
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,14 +45,10 @@ pytestmark = pytest.mark.slow
 CONFIG: Final = TrainingConfig(
     steps=8, learning_rate=0.01, local_steps=2, optimizer="muon", batch_size=3, microbatch_size=1, bits=32
 )
-SMALL_CHUNK: Final = 5000
+SMALL_CHUNK: Final = 5120
 """It cuts the embedding and the head of the test models in two."""
-# The models with experts, and Gemma 4, train only adapters.
-FAMILIES: Final = [
-    name
-    for name, config in ALL_CONFIGS.items()
-    if not any("expert" in key for key in config) and not config["model_type"].startswith("gemma4")
-]
+# Gemma 4 trains only adapters.
+FAMILIES: Final = [name for name in ALL_CONFIGS if not name.startswith("gemma-4")]
 
 
 def make_model(family: str = "llama-3.2", *, tied: bool = True) -> ModelSection:
@@ -98,6 +93,8 @@ _QUICK: Final = [
     ("llama-3.2", "untied", "portable", "adamw"),
     ("gpt-2", "tied", "fp32", "adamw"),
     ("gemma-3", "untied", "fp32", "muon"),
+    ("qwen3-moe", "untied", "portable", "muon"),
+    ("gpt-oss", "tied", "bf16", "adamw"),
 ]
 _MATRIX: Final = [
     (family, table, kind, optimizer)
@@ -137,6 +134,12 @@ def test_a_gpu_has_the_same_bits_although_its_copies_arrive_late(tied: bool) -> 
     assert max(copies) == 4096
 
 
+@pytest.mark.soak
+@on_gpu()
+def test_a_gpu_streams_with_the_same_bits_in_the_portable_class() -> None:
+    assert_same_bits(make_model(), "portable", "muon", device="cuda")
+
+
 def test_the_loaded_vector_may_be_read_only_and_is_dropped_by_the_first_step(tmp_path: Path) -> None:
     resident, streamed = StageModel(make_model()), OffloadedStage(make_model(), group_size=3)
     weights = make_weights(resident)
@@ -163,7 +166,7 @@ def test_the_next_weights_free_the_copy_and_the_moments_unless_the_steps_are_pau
     weights = make_weights(stage)
     for pauses in (False, True):
         train(stage, weights)
-        held = [weakref.ref(stage._inner_optimizer), weakref.ref(stage._weights[stage.specs[0]])]
+        held = [weakref.ref(stage._inner_optimizer), weakref.ref(stage._inner_optimizer.chunks[0].weights[0])]
         if pauses:
             stage.pause_local_steps()
         stage.load_weights(weights)
@@ -204,7 +207,7 @@ def test_other_steps_move_paused_ones_to_the_disk_and_other_passes_do_not(monkey
     monkeypatch.setattr(rank, "_stages", {0: stage})
 
     def count_held(optimizer: inner_optimizer.InnerOptimizer) -> int:
-        return sum(tensor.numel() for tensor in (*optimizer.weights.values(), *chain(*optimizer._moments.values())))
+        return sum(tensor.numel() for chunk in optimizer.chunks for tensor in chunk.tensors)
 
     def interrupt(_loss: float) -> None:
         stage.pause_local_steps()

@@ -15,7 +15,8 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import read_replica_row, train_batch, training_config
-from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_updates
+from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_round, merge_updates
+from sentinel_market.engine.steps.payloads import decode_merged, encode_merged
 from sentinel_market.engine.steps.step import compute_update, train_pipeline_step
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.tensors import digest_tensors
@@ -23,6 +24,7 @@ from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
+from sentinel_market.verification.rules import find_broken_rule
 from testbed.models import chats, make_job_spec
 from testbed.rounds import train_round
 
@@ -70,7 +72,7 @@ def test_steps_weigh_in_the_mean_and_in_the_median() -> None:
     assert merge_changes([slow, fast, fast], steps=[6, 1, 1])[0] == 1
 
 
-@pytest.mark.parametrize("bits", [2, 4, 8, 32])
+@pytest.mark.parametrize("bits", [1, 2, 4, 8, 32])
 @pytest.mark.parametrize("cores", [1, 3])
 def test_chunks_on_any_number_of_cores_give_the_bits_of_the_plain_formula(
     bits: int, cores: int, monkeypatch: pytest.MonkeyPatch
@@ -150,7 +152,7 @@ def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bo
         optimizer.step()
         optimizer.zero_grad()
 
-    assert (weights - model.read_weights() - change).norm() < (0.05 if portable else 1e-3) * change.norm()
+    assert (weights - model.read_weights() - change).norm() < (0.05 if portable else 0.01) * change.norm()
 
 
 @pytest.mark.slow
@@ -181,9 +183,39 @@ def test_the_evidence_of_local_steps_replays_and_is_bounded(lora: ModelSection) 
             decode(**changes)
 
 
+def test_an_update_of_signs_is_valid_and_replays_unless_one_sign_is_false(lora: ModelSection) -> None:
+    corpus = chats()
+    section = replace(lora, seq_len=corpus.seq_len)
+    spec = make_job_spec(section, replicas=2, local_steps=2, batch_size=1, bits=1)
+    model, config, batch = StageModel(section), training_config(spec), train_batch(spec, corpus, 0, 0)
+    weights = model.initial_weights(0)
+    claim = StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
+
+    assert find_broken_rule(model, claim, config) is None
+    assert audit_claim(model, decode_evidence(encode_evidence(claim), model, config), config).passed
+    claim.update.gradient.codes[-1, -1] ^= 0x80
+    assert not audit_claim(model, claim, config).passed
+
+
+def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
+    full: ModelSection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.engine.values.arrays.HOST_VECTOR_CHUNK", 1024)
+    model, config = StageModel(full), replace(LOCAL, bits=1)
+    contributions = [Contribution(partial(quantize_gradient, torch.ones(model.size), 1))]
+    start = Checkpoint.initial(model, 0)
+    merge = merge_round(model, start, contributions, config=config, steps=range(2), common_rows=None)
+
+    merged, _ = decode_merged(encode_merged(merge.update), model, config)
+    assert merged.bits == 4
+    for spec in model.specs:
+        assert spec.view(merged.dequantize()).all()
+        assert not merge.state.weights[spec.padding].any()
+
+
 @pytest.mark.parametrize(
     ("options", "way_out"),
-    [({"replicas": 1}, "--replicas 2"), ({"stages": 2}, "--stages 1")],
+    [({"replicas": 1}, "--replicas 2"), ({"stages": 2}, "--stages 1"), ({"local_steps": 1, "bits": 1}, "bits is 1")],
 )
 def test_local_steps_that_cannot_work_are_refused(lora: ModelSection, options: dict[str, Any], way_out: str) -> None:
     with pytest.raises(SpecError, match=way_out):

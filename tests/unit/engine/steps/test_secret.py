@@ -48,7 +48,8 @@ def test_the_published_update_does_not_yield_the_secret(
         update = run_step(make_tiny_job(lora, portable=False, bits=bits, **settings))
     true, published = digest.call_args.args[0], update.gradient.dequantize()
     assert torch.equal(published, quantize_gradient(true, bits).dequantize())
-    assert update.secret == digest_block_sums(true)
+    # At a small learning rate, an update can reveal the exact pseudo-gradient, so that must not be enough.
+    assert (update.secret == digest_block_sums(true)) == (settings != LOCAL_STEPS)
 
     # Nor can the sums be guessed: many are off by more than 2^8 units in the last place, even in this tiny adapter.
     true_sums, guessed_sums = (vector.view(BLOCK_SIZE, -1).sum(dim=0) for vector in (true, published))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import get_args
 
 import pytest
 import safetensors.torch
@@ -12,8 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sentinel_market.engine.config.spec import GradientBits
-from sentinel_market.engine.values.codecs.gradients import QuantizedGradient, quantize_gradient
+from sentinel_market.engine.values.codecs.gradients import MAX_ELEMENT, QuantizedGradient, quantize_gradient
 from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors, load_tensors, save_tensors
 from sentinel_market.utils.errors import MalformedError
 
@@ -33,7 +31,7 @@ def heavy_tailed() -> torch.Tensor:
     return (blocks * torch.tensor([[1e3], [1e-12], [1e-40], [1.0]])).flatten()
 
 
-@pytest.mark.parametrize("bits", [8, 4, 2])
+@pytest.mark.parametrize("bits", [8, 4, 2, 1])
 def test_bytes_decode_to_the_same_bits_and_have_the_promised_size(bits: int) -> None:
     quantized = quantize_gradient(heavy_tailed(), bits)
     data = save_tensors(quantized.to_tensors())
@@ -41,14 +39,14 @@ def test_bytes_decode_to_the_same_bits_and_have_the_promised_size(bits: int) -> 
     assert len(data) <= SIZE * bits // 8 + 16 + 160
 
 
-@pytest.mark.parametrize(("bits", "max_error"), [(32, 0.0), (8, 0.01), (4, 0.15), (2, 0.46)])
+@pytest.mark.parametrize(("bits", "max_error"), [(32, 0.0), (8, 0.01), (4, 0.15), (2, 0.46), (1, 0.9)])
 def test_each_block_has_a_small_error_whatever_its_size(bits: int, max_error: float) -> None:
     blocks = torch.randn(4, 256) * torch.tensor([[1e3], [1.0], [1e-6], [1e-12]])
     decoded = quantize_gradient(blocks.flatten(), bits).dequantize().view(4, 256)
     assert ((decoded - blocks).norm(dim=1) <= max_error * blocks.norm(dim=1)).all()
 
 
-@pytest.mark.parametrize("bits", get_args(GradientBits))
+@pytest.mark.parametrize("bits", [32, 8, 4, 2])
 def test_no_element_more_than_doubles(bits: int) -> None:
     gradient = heavy_tailed()
     assert (quantize_gradient(gradient, bits).dequantize().abs() <= 2 * gradient.abs()).all()
@@ -57,6 +55,29 @@ def test_no_element_more_than_doubles(bits: int) -> None:
 def test_the_packed_form_is_fixed() -> None:
     gradient = torch.tensor([-1.0, 0.0, 1.0, 1.0]).repeat(64)
     assert quantize_gradient(gradient, 2).to_tensors()["codes"].tolist() == [0b10_10_01_00] * 64
+    signs = torch.tensor([-1.0, 2.0, 3.0, 4.0]).repeat(64)
+    assert quantize_gradient(signs, 1).to_tensors()["codes"].tolist() == [0b1110_1110] * 32
+
+
+def test_signs_go_as_far_along_each_block_as_the_block_itself() -> None:
+    blocks = heavy_tailed().view(4, 256)
+    decoded = quantize_gradient(blocks.flatten(), 1).dequantize().view(4, 256)
+    torch.testing.assert_close((decoded * blocks).sum(dim=1), blocks.square().sum(dim=1), rtol=1e-5, atol=0)
+    assert not decoded[2].any()
+
+
+def test_signs_do_not_move_an_unchanged_weight_in_one_direction() -> None:
+    updates = torch.randn(1000, 256, generator=torch.Generator().manual_seed(0))
+    updates[:, 128:] = 0
+    decoded = quantize_gradient(updates.flatten(), 1).dequantize().view_as(updates)
+    assert decoded[:, 128:].mean(dim=0).abs().max() < 0.15
+
+
+@pytest.mark.parametrize("value", [MAX_ELEMENT, -MAX_ELEMENT, 2.0**-60, 0.0])
+def test_the_signs_of_extreme_blocks_are_valid_and_exact(value: float) -> None:
+    gradient = torch.full((SIZE,), value)
+    data = save_tensors(quantize_gradient(gradient, 1).to_tensors())
+    assert torch.equal(read_gradient(data, bits=1).dequantize(), gradient)
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])

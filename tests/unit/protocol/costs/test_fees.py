@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.engine.config.spec import shard_bytes
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.samples import count_priced_samples
@@ -76,10 +75,11 @@ def test_the_storage_fee_pays_for_the_whole_quota_until_the_deadline(days: int, 
 
 
 def test_the_storage_fee_pays_for_the_week_in_which_the_data_is_kept() -> None:
-    def fee_beyond_quota(data_bytes: int, shards: int = 0) -> int:
+    def fee_beyond_quota(data_bytes: int, shards: int = 0, shard_bytes: int = 0) -> int:
         spec = make_spec()
-        spec = replace(spec, data=replace(spec.data, size=data_bytes, shards=shards))
+        spec = replace(spec, data=replace(spec.data, size=data_bytes, shards=shards, shard_bytes=shard_bytes))
         return fees.storage_fee(spec, 2, 0, 10**9) - fees.planned_storage_bytes(spec, 2)
 
     assert fee_beyond_quota(3000) - fee_beyond_quota(2000) == 7 * 1000
-    assert fee_beyond_quota(2000, shards=3) - fee_beyond_quota(2000) == 7 * 3 * shard_bytes(make_spec().model.seq_len)
+    assert fee_beyond_quota(2000, shards=3, shard_bytes=9000) - fee_beyond_quota(2000) == 7 * 3 * 9000
+    assert fee_beyond_quota(2000, shards=3, shard_bytes=10) - fee_beyond_quota(2000) == 7 * 3 * 4096

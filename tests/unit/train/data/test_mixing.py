@@ -60,7 +60,9 @@ def measure_shares(part: Sequences) -> dict[str, float]:
 
 
 def read_shard(corpus: Corpus, digest: str) -> Sequences:
-    return make_shard_reader(open_local_shards(corpus), seq_len=64, vocab_size=len(TOKENIZER))(digest)
+    return make_shard_reader(
+        open_local_shards(corpus), seq_len=64, vocab_size=len(TOKENIZER), max_bytes=corpus.shard_bytes
+    )(digest)
 
 
 def zstd(text: str) -> bytes:

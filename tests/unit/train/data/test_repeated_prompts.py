@@ -65,7 +65,9 @@ def find_questions(sequences: Sequences) -> set[str]:
 
 def assert_no_leak(validated: PreparedData, trained: PreparedData) -> None:
     corpus = trained.corpus
-    read_shard = make_shard_reader(open_local_shards(corpus), seq_len=corpus.seq_len, vocab_size=len(TOKENIZER))
+    read_shard = make_shard_reader(
+        open_local_shards(corpus), seq_len=corpus.seq_len, vocab_size=len(TOKENIZER), max_bytes=corpus.shard_bytes
+    )
     questions = find_questions(validated.corpus.validation)
     assert questions
     for part in (corpus.train, *map(read_shard, corpus.shards)):

@@ -9,11 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
+import torch
 
-from sentinel_market.engine.config.spec import ModelSection, ParallelismSection, StartSection, TrainSpec, shard_bytes
-from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
+from sentinel_market.engine.config.spec import SHARD_MAGIC, ModelSection, ParallelismSection, StartSection, TrainSpec
+from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.corpus.shard_codec import decode_shard, encode_shard
 from sentinel_market.engine.corpus.shards import MissingShardError, ShardError, make_shard_reader, open_local_shards
 from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus, train_batch
 from sentinel_market.estimates.lengths import require_true_lengths
@@ -131,25 +132,75 @@ def test_a_continuation_writes_deleted_shards_again() -> None:
     assert prepare_continuation(earlier, {}).request.shape.sequences == run.report.sequences
 
     assert train_batch(spec, read_corpus(spec, run.data), 0, 0).num_targets
+    uncompressed = replace(spec, data=replace(spec.data, shard_bytes=0))
+    with pytest.raises(ConfigError, match="--data"):
+        prepare_continuation(replace(earlier, spec=uncompressed), {})
 
 
 def too_large() -> bytes:
     raise MalformedError("too large")
 
 
+def uniform_shard(token: int, target: int, num_rows: int = 8) -> bytes:
+    ones = torch.ones((num_rows, SEQ_LEN), dtype=torch.int32)
+    return encode_shard(Sequences(token * ones, target * ones))
+
+
 @pytest.mark.parametrize(
     ("fetch", "problem"),
     [
-        (too_large, "more than 512"),
-        (lambda: bytes(448), "448 bytes"),
-        (lambda: np.full(128, 10, "<i4").tobytes(), "outside the model's vocabulary"),
-        (lambda: np.tile(np.repeat([1, IGNORED], 8), 8).astype("<i4").tobytes(), "masked"),
+        (too_large, "more than 200"),
+        (lambda: uniform_shard(2**30, 1), "more than 200"),
+        (lambda: SHARD_MAGIC, "header"),
+        (lambda: b"X" + uniform_shard(1, 1)[1:], "header"),
+        (lambda: SHARD_MAGIC + bytes([32, 0, 0, 0, 0]), "header"),
+        (lambda: SHARD_MAGIC + bytes([1, 255, 255, 255, 255]), "header"),
+        (lambda: SHARD_MAGIC + bytes([1, 90, 0, 0, 0]) + b"\xff" * 180, "737,280 positions"),
+        (lambda: uniform_shard(1, 1, num_rows=7), "56 positions"),
+        (lambda: uniform_shard(1, 1)[:-1], "22 bytes"),
+        (lambda: uniform_shard(1, 1) + b"0", "24 bytes"),
+        (lambda: uniform_shard(1, 10), "outside the model's vocabulary"),
+        (lambda: uniform_shard(1, IGNORED), "masked"),
     ],
 )
 def test_a_hostile_shard_is_refused(fetch: Any, problem: str) -> None:
-    assert shard_bytes(SEQ_LEN) == 512
     with pytest.raises(ShardError, match=problem):
-        make_shard_reader(lambda _: fetch(), seq_len=SEQ_LEN, vocab_size=10)("0" * 64)
+        make_shard_reader(lambda _: fetch(), seq_len=SEQ_LEN, vocab_size=10, max_bytes=200)("0" * 64)
+
+
+def test_a_shard_has_the_same_bytes_on_every_machine() -> None:
+    tokens, targets = torch.tensor([[[9, 1, ~2, 3]], [[IGNORED, 7, 3, 4]]], dtype=torch.int32)
+    assert encode_shard(Sequences(tokens, targets)) == SHARD_MAGIC + bytes.fromhex(
+        "04 04000000 0200040001000400 193247"
+    )
+
+
+@pytest.mark.parametrize("bits", [1, 16, 17, 31])
+@pytest.mark.parametrize("irregular_share", [0, 0.001, 0.5])
+def test_a_shard_keeps_any_rows_and_text_takes_one_id_per_token(bits: int, irregular_share: float) -> None:
+    length = 20_000
+    generator = torch.Generator().manual_seed(0)
+    ids, others = torch.randint(2**bits, (2, 1, length), generator=generator).int()
+    has_mark, is_masked, differs = torch.rand((3, 1, length), generator=generator) < irregular_share
+    targets = torch.where(differs, others, ids.roll(-1)).masked_fill(is_masked, IGNORED)
+    rows = Sequences(torch.where(has_mark, ~ids, ids), targets)
+
+    shard = encode_shard(rows)
+
+    decoded = decode_shard(shard, length)
+    assert decoded.tokens.equal(rows.tokens)
+    assert decoded.targets.equal(rows.targets)
+    assert len(shard) / length < bits / 8 + 0.01 + 16 * irregular_share
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff" * 2000], ids=["empty", "overwritten"])
+def test_a_damaged_index_makes_local_shards_absent(lora: ModelSection, content: bytes) -> None:
+    spec, corpus = prepare_corpus(lora, validation=0)
+    fetch = open_local_shards(corpus)
+    assert spec.data.shard_bytes == max(len(fetch(digest)) for digest in corpus.shards)
+    (path,) = (cache_folder() / "shards").iterdir()
+    path.write_bytes(content)
+    assert not any(map(fetch, corpus.shards))
 
 
 def test_a_file_is_read_in_chunks_of_whole_lines() -> None:

@@ -79,7 +79,9 @@ def run_stage(sources: Any, earlier: list[PreparedData], **options: Any) -> Prep
 
 
 def list_train_parts(corpus: Corpus) -> list[Sequences]:
-    read = make_shard_reader(open_local_shards(corpus), seq_len=corpus.seq_len, vocab_size=len(TOKENIZER))
+    read = make_shard_reader(
+        open_local_shards(corpus), seq_len=corpus.seq_len, vocab_size=len(TOKENIZER), max_bytes=corpus.shard_bytes
+    )
     return [corpus.train, *map(read, corpus.shards)]
 
 

@@ -212,6 +212,7 @@ def test_a_dry_run_estimates_the_mixture_of_the_real_run(options: dict[str, Any]
     assert dict(estimate.report.sources) == pytest.approx(dict(real.report.sources), rel=0.05)
     assert dict(estimate.report.epochs) == pytest.approx(dict(real.report.epochs), rel=0.05)
     assert estimate.request.shape.sequences == pytest.approx(real.request.shape.sequences, rel=0.07)
+    assert estimate.request.data.shard_bytes == pytest.approx(real.request.data.shard_bytes, rel=0.2)
     assert estimate.request.data.shards == pytest.approx(real.request.data.shards, rel=0.5)
 
 
