@@ -169,16 +169,20 @@ def test_a_start_checkpoint_with_a_number_in_its_padding_is_refused(
     assert job.dropped == set()
 
 
-@pytest.mark.parametrize("bits", [2, 8])
-def test_the_decay_of_a_huge_unused_weight_costs_no_deposit(full: ModelSection, tmp_path: Path, bits: int) -> None:
+@pytest.mark.parametrize(("bits", "weight"), [(1, 1e38), (2, 1e38), (8, 1e38), (8, 3e38)])
+def test_the_decay_of_a_huge_unused_weight_costs_no_deposit(
+    full: ModelSection, tmp_path: Path, bits: int, weight: float
+) -> None:
     model = StageModel(full)
     state = Checkpoint.initial(model, 0)
-    model.specs[0].view(state.weights)[-1] = 3e38  # No batch has this token.
+    model.specs[0].view(state.weights)[-1] = weight  # No batch has this token.
     job = ScriptedJob(full, tmp_path, **LOCAL, bits=bits, start_states=[state]).start()
     job.train_round()
 
     assert job.dropped == set()
-    assert job.paid_steps() == 2
+    overflows = weight >= 2.0**127  # The local weights cannot hold it, so the job ends as diverged.
+    assert job.paid_steps() == (0 if overflows else 2)
+    assert job.records[-1].last == overflows
 
 
 def test_a_job_whose_qualifying_step_breaks_a_rule_ends_without_a_drop(post_job: StartJob) -> None:
