@@ -71,7 +71,10 @@ class PartRepository(Repository):
             if part.start != gap.start or not 0 < min(MIN_PART_BYTES, gap_size) <= part.size <= gap_size:
                 return False, gap
             usage = Usage(part.size if part.start else max(part.size, MIN_BLOB_BYTES))
-            _require_space(connection, upload, usage.size, limits=limits, submitter_bytes=submitter_bytes)
+            needed = usage.size
+            if not sizes:  # Earlier uploads go first. Otherwise several could fill the quota, and none would finish.
+                needed = max(needed, upload.blob_size) + _count_awaited_bytes(connection, upload)
+            _require_space(connection, upload, needed, limits=limits, submitter_bytes=submitter_bytes)
             row = insert(PARTS).values(
                 **upload.columns, **asdict(part), charged_size=usage.size, touched_at=time.time(), locked_until=0
             )
@@ -142,6 +145,17 @@ def _require_space(
     charged_size = connection.scalar(query) or 0
     usage = Usage(size - charged_size)
     require_space(connection, upload.job, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
+
+
+def _count_awaited_bytes(connection: Connection, upload: UploadId) -> int:
+    """Return the bytes that the unfinished uploads of this upload's sender still lack."""
+    query = (
+        select(PARTS.c.blob_size - func.sum(PARTS.c.size))
+        .where(PARTS.c.job == upload.job)
+        .where(PARTS.c.role == upload.party.role.value, PARTS.c.party == upload.party.address)
+        .group_by(PARTS.c.blob, PARTS.c.blob_size)
+    )
+    return int(sum(connection.scalars(query)))
 
 
 def _read_sizes(connection: Connection, upload: UploadId) -> dict[int, int]:
