@@ -69,7 +69,8 @@ def test_a_streamed_4b_step_has_four_fifths_of_the_resident_speed() -> None:
 
 def test_the_default_batch_outlasts_the_copies() -> None:
     request = make_swarm_request("4B", link={}, verifier_gb=128, replicas=2)
-    workload = job_workload(make_spec("4B", optimizer="adamw", vocab_size=1024), CARD, CARD)
+    card = CARD.model_copy(update={"half_flops": 2 * CARD.half_flops})  # Its usual step is shorter than the copies.
+    workload = job_workload(make_spec("4B", optimizer="adamw", vocab_size=1024), card, card)
     assert workload.streaming is not None
 
     def step_seconds(streams: bool) -> float:
