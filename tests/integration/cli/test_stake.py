@@ -130,6 +130,7 @@ def test_held_pay_keeps_the_stake_reserved_after_leaving(sentinel: CommandLine, 
     close_round(job_id, [verifier], lease, 10, roster=(lease, GAP), cursors=(10, 0))
     settle_sample(job_id, [verifier], 1)
     close_round(job_id, [verifier], lease, 5, roster=(lease, GAP), cursors=(15, 0))
+    net.advance_time(net.reader.deployment.min_hold_period)
     alice.chain.market.leave_slot(job_id, lease)
 
     (pay,) = sentinel.json("status", "alice")[0]["pay"]
