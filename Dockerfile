@@ -1,4 +1,4 @@
-# The coordinator, without torch. Run `make setup` first: it fetches the page's chart library.
+# The coordinator, without torch. Run `make setup` first: it fetches the page's libraries.
 FROM python:3.11.13-slim-bookworm
 
 WORKDIR /app

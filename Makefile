@@ -18,6 +18,7 @@ PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+PYTEST := $(BIN)/python -m pytest
 HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
 SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
@@ -28,8 +29,9 @@ VENDOR := sentinel_market/coordinator/static/vendor
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo demo-run bench-programs bench-paper test test-slow test-all test-contracts test-python test-services wheel
+.PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
+.PHONY: soak-contracts soak-unit soak-integration soak-e2e coverage-python
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -97,7 +99,7 @@ $(VENV)/.triton: $(VENV)/.made requirements/triton.lock
 	@touch $@
 
 node_modules/.installed: $(VENV)/.runtime package.json package-lock.json .npmrc
-	@echo "Installing the contracts' tools (Hardhat, Anvil, the Solidity compiler, OpenZeppelin) and uPlot: about 70 MB to download, 210 MB on disk."
+	@echo "Installing the contracts' tools (Hardhat, Anvil, the Solidity compiler, OpenZeppelin), uPlot and ethers: about 75 MB to download, 235 MB on disk."
 	@$(BIN)/npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
@@ -111,12 +113,15 @@ artifacts/.tests-compiled: artifacts/.compiled $(SOLIDITY_TESTS)
 	@out=$$($(HARDHAT) build --quiet 2>&1) || { echo "$$out" >&2; exit 1; }
 	@touch $@
 
-# The coordinator serves the page's chart library itself, so the page loads nothing from other hosts.
-$(VENDOR)/uPlot.iife.min.js: node_modules/.installed
+# The coordinator serves the page's libraries itself, so the page loads nothing from other hosts.
+$(VENDOR)/ethers.min.js: node_modules/.installed
 	@mkdir -p $(VENDOR)
 	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
+	@# The bundle of ethers contains its dependencies, so their licenses go with it.
+	@cd node_modules && tail -n +1 {ethers,ethers/node_modules/@noble/*,@adraffy/ens-normalize,aes-js}/LICENSE* > ../$(VENDOR)/ethers.LICENSE
+	@cp node_modules/ethers/dist/ethers.min.js $(VENDOR)
 
-RUNNABLE := $(VENV)/.package $(VENDOR)/uPlot.iife.min.js
+RUNNABLE := $(VENV)/.package $(VENDOR)/ethers.min.js
 INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
 # Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
 COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab testbed
@@ -142,7 +147,7 @@ docs: $(VENV)/.docs ## build the documentation in build/site; `.venv/bin/mkdocs 
 	@out=$$($(BIN)/mkdocs build --strict 2>&1) || { echo "$$out" >&2; exit 1; }
 	@$(BIN)/python scripts/check_site.py build/site
 
-wheel: $(VENDOR)/uPlot.iife.min.js ## a wheel in dist/; with the extra [network], it runs a network outside a checkout
+wheel: $(VENDOR)/ethers.min.js ## a wheel in dist/; with the extra [network], it runs a network outside a checkout
 	@rm -rf build/lib build/bdist.* dist
 	@$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist .
 	@rm -rf build/lib build/bdist.*
@@ -159,6 +164,9 @@ demo: ## fine-tune a small public model on this machine while workers cheat; opt
 demo-run: ## play an open run on this machine: backers fund a tiny model, and volunteers come and go
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo-run $(ARGS)
+
+real-run: setup-dev ## an open run that learns English in about an hour; needs PostgreSQL, SeaweedFS and Chromium
+	@$(BIN)/sentinel-lab real-run $(ARGS)
 
 bench-programs: setup ## the real programs: the CPU time of a job against plain peft
 	@$(BIN)/python -m lab.bench.cost
@@ -187,7 +195,7 @@ test-contracts: setup
 
 test-python: setup-dev
 	@echo "Python: pytest --slow=$(SLOW) $(PYTEST_ARGS)"
-	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder --ignore tests/integration/services --slow=$(SLOW) $(PYTEST_ARGS)
+	@$(PYTEST) -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder --ignore tests/integration/services --slow=$(SLOW) $(PYTEST_ARGS)
 
 test-docs: setup-dev ## run the commands of all pages, and the examples, on a tiny model
 	@$(BIN)/python -m pytest -rfEP -m '' tests/e2e/test_docs.py tests/e2e/test_examples.py $(PYTEST_ARGS)
@@ -205,7 +213,13 @@ test-kernels: setup-dev triton ## compile the kernels of the portable class for 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
 
-mutants: setup ## break the Python that audits and pays, and the contracts, one line at a time: a test must fail each time
+coverage-python: setup-dev ## the share of the product's Python lines that make test-all runs; SLOW=exclude for make test
+	@$(BIN)/coverage erase
+	@$(MAKE) --no-print-directory test-python PYTEST="$(BIN)/coverage run -m pytest"
+	@$(BIN)/coverage combine --quiet
+	@$(BIN)/coverage report
+
+mutants: setup-dev ## break the Python that audits and pays, and the contracts, one line at a time: a test must fail each time
 	@$(BIN)/python scripts/mutants.py $(ARGS)
 
 gas: setup ## measure anew what transactions cost, and keep it in tests/vectors/gas.json, which the tests hold them to
@@ -218,11 +232,14 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
-soak: setup-dev ## the invariant campaigns, 100,000 calls each, and the long runs; several hours
+soak: soak-contracts soak-unit soak-integration soak-e2e ## the invariant campaigns, 100,000 calls each, and the long runs; several hours
+
+soak-contracts: setup-dev
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
-	@echo "Python: the long runs that make test-all leaves out."
-	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'soak and not compiler' $(PYTEST_ARGS)"
+
+soak-unit soak-integration soak-e2e: soak-%: setup-dev
+	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'soak and not compiler' tests/$* $(PYTEST_ARGS)"
 
 # ---- check
 

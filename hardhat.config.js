@@ -7,9 +7,11 @@ import { defineConfig } from "hardhat/config";
 const here = path.dirname(fileURLToPath(import.meta.url));
 
 // `hardhat node` would obey every web page. A browser sends Origin with each POST and each WebSocket, and our programs never do.
+// A wallet is an extension of the browser, whose origin no page can claim.
+const isWebPage = ({ origin }) => origin !== undefined && !/^(chrome|moz|safari-web)-extension:\/\//.test(origin);
 const emit = http.Server.prototype.emit;
 http.Server.prototype.emit = function (event, ...values) {
-  if ((event === "request" || event === "upgrade") && "origin" in values[0].headers) {
+  if ((event === "request" || event === "upgrade") && isWebPage(values[0].headers)) {
     values[0].socket.end("HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     return true;
   }

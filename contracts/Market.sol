@@ -257,10 +257,9 @@ contract Market is EIP712, IReservations {
         }
     }
 
-    /// @notice Returns the members of a job that other contracts need. Its gas does not grow with the slots.
-    function getProgress(bytes32 jobId) external view returns (uint32 rounds, uint32 recordedSteps, bool refunded) {
-        Job storage job = _requireJob(jobId).job;
-        return (job.rounds, job.recordedSteps, job.refunded);
+    /// @notice Returns a job without its terms and slots, for other contracts. Its gas does not grow with the slots.
+    function getProgress(bytes32 jobId) external view returns (Job memory) {
+        return _describeJob(_requireJob(jobId));
     }
 
     /// @notice Returns one claim of a slot. Reverts if there is no such claim.

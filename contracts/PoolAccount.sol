@@ -8,7 +8,7 @@ import {Market} from "./Market.sol";
 import {StakeVault} from "./StakeVault.sol";
 
 /// @title PoolAccount
-/// @notice Holds the money of one pool, and is the submitter of the pool's job. It obeys only `Pools`.
+/// @notice Holds the money of one pool, and is the submitter of the pool's jobs. It obeys only `Pools`.
 /// @dev Each pool needs its own contract, because an account has one hot key and one balance in the vault.
 /// The organizer is the hot key. So the organizer can close the job, and can move a refund from the vault to here.
 contract PoolAccount {
@@ -45,15 +45,8 @@ contract PoolAccount {
         _market.closeJob(job);
     }
 
-    /// @notice Brings back the unspent budget of a job. Reverts unless the job has ended.
-    /// @dev Anybody may have called `refundJob` already, and the organizer may have called `withdraw`.
-    /// @return isFinal Whether the job has no held or frozen pay, so that nothing more can come back.
-    function collect(bytes32 job) external onlyPools returns (bool isFinal) {
-        (, , isFinal) = _market.getProgress(job);
-        if (!isFinal) {
-            _market.refundJob(job);
-            (, , isFinal) = _market.getProgress(job);
-        }
+    /// @notice Moves the jobs' refunds from the vault to here, unless the organizer has done so already.
+    function collect() external onlyPools {
         (StakeVault.Account memory account, ) = _vault.getAccount(address(this));
         if (account.balance != 0) _vault.withdraw(address(this));
     }

@@ -32,6 +32,10 @@ def collect_sources() -> dict[str, dict[str, str]]:
             continue
         base = ROOT / "node_modules" if name.startswith("@") else ROOT
         text = (base / name).read_text()
+        if name.endswith("/EIP712.sol"):
+            # Slither keeps only one inherited `using ... for *`. Pools has one from here, and one from its guard.
+            text = text.replace("ShortStrings for *;", "ShortStrings for string; using ShortStrings for ShortString;")
+            text = text.replace("    ", " ")  # Slither refuses a source that is longer than its file.
         sources[name] = {"content": text}
         for target in IMPORT.findall(text):
             pending.append(os.path.normpath(Path(name).parent / target) if target.startswith(".") else target)
@@ -60,7 +64,8 @@ def run_slither(slither: Path) -> list[dict[str, Any]]:
         command += ["--compile-force-framework", "Solc-json"]
         command += ["--solc", str(ROOT / "scripts" / "solc.mjs"), "--solc-disable-warnings"]
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-        if not report_file.exists():
+        # Without the IR of one function, Slither misses findings in the whole contract, and still reports success.
+        if not report_file.exists() or "Impossible to generate IR" in result.stderr:
             sys.exit(f"slither did not run:\n{result.stdout}{result.stderr}")
         report = json.loads(report_file.read_text())
     if not report["success"]:

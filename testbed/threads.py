@@ -22,7 +22,6 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import LogReader
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.network.manifest import Network
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.rank import PORTABLE_KEY
@@ -93,12 +92,8 @@ def _share_one_core(stack: ExitStack) -> None:
 
 
 @contextmanager
-def run_threads(network: LabNetwork, manifests: Mapping[str, Network] | None = None) -> Iterator[StartThreads]:
-    """Yield a function that starts parties. All are stopped at the end of the block.
-
-    Args:
-        manifests: The manifest of each party by name, if they reach the network through proxies.
-    """
+def run_threads(network: LabNetwork) -> Iterator[StartThreads]:
+    """Yield a function that starts parties. All are stopped at the end of the block."""
     running: dict[threading.Thread, Participant] = {}
 
     def run(serve: Serve, participant: Participant) -> None:
@@ -108,8 +103,7 @@ def run_threads(network: LabNetwork, manifests: Mapping[str, Network] | None = N
     def connect(name: str) -> Participant:
         settings, account = network.get_settings(name), network.identities[name].account
         key = stack.enter_context(Keystore(settings.keys_dir).use_hot(name, PASSWORD))
-        manifest = network.network if manifests is None else manifests[name]
-        manifest = replace(manifest, poll_seconds=_POLL_SECONDS)
+        manifest = replace(network.network, poll_seconds=_POLL_SECONDS)
         chain = stack.enter_context(closing(ChainClient.connect(manifest, key=key)))
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
         directory = settings.home / "jobs"
@@ -124,7 +118,7 @@ def run_threads(network: LabNetwork, manifests: Mapping[str, Network] | None = N
             thread.start()
 
     with ExitStack() as stack:
-        for module in ("worker.service", "verifier.jobs.table", "sentinel_market.node.job_process"):
+        for module in ("worker.service", "verifier.jobs.acceptance", "sentinel_market.node.job_process"):
             stack.enter_context(mock.patch(f"{module}.JobProcess", _InProcess))
         _share_one_core(stack)
         try:

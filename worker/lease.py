@@ -24,7 +24,7 @@ from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import Wait, awaits_submitter, patience_seconds, verifier_silence
+from sentinel_market.protocol.waits import Wait, awaits_submitter, verifier_silence, verifier_timeout_seconds
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
 from worker.held_pay import HeldPayLog, require_settlements
@@ -259,7 +259,7 @@ class LeaseManager:
         now = self._participant.clock.now()
         may_leave = self._hold_seconds_left == 0  # During the minimum hold, the slot cannot be freed anyway.
         # Verifiers count as missing only after a silent contact period, so this limit is one period shorter.
-        patience = patience_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
+        patience = verifier_timeout_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:

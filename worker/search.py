@@ -184,7 +184,7 @@ class JobSearch:
         if job.is_accepted and job.is_closed:
             self._skipped.add_silently(job.id)
             return None
-        if self._only_job not in (None, job.number):
+        if not self._is_wanted(job):
             self._skip(job, f"it works only for job {self._only_job}", math.inf)
             return None
         slot = choose_slot(job, self._only_slot) if job.is_accepted else None
@@ -230,6 +230,16 @@ class JobSearch:
             job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers, min_replicas=spec.min_replicas
         )
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)
+
+    def _is_wanted(self, job: Job) -> bool:
+        """Return whether `only_job` allows a job. It includes the successors of a pool's job."""
+        if self._only_job is None or self._only_job == job.number:
+            return True
+        chain = self._participant.chain
+        if job.number < self._only_job or chain.pools.find_pool(job) is None:
+            return False
+        named_id = chain.market.find_job_id(self._only_job)
+        return named_id is not None and chain.market.get_job(named_id).submitter == job.submitter
 
     def _skip(self, job: Job, reason: str, seconds: float) -> None:
         self.send_reason(job, reason)

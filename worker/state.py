@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
@@ -17,6 +18,8 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import CoordinatorUnavailableError, SpecError, TransactionRejectedError
 from sentinel_market.utils.mapped import Blob
+
+log = logging.getLogger(__name__)
 
 
 class StageState:
@@ -121,6 +124,7 @@ class StageState:
                 if state is not None:
                     self._keep(state.to_parts(), 0)
                     self._kept.delete(earlier.id)
+                    log.info("Going on from the state that this machine has kept of job %d.", earlier.number)
                     return CachedState(state, is_from_disk=True)
         return None
 

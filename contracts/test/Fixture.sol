@@ -42,7 +42,7 @@ abstract contract Fixture is Assertions {
     address internal constant RIVAL = address(0x5004);
     address internal constant HOT_KEY = address(0x5005);
     address internal constant STRANGER = address(0x5006);
-    address internal constant OWNER = address(0x5007);
+    address internal constant OWNER = 0x7E5F4552091A69125d5DfCb7b8C2659029395Bdf; // Its private key is 1.
 
     OddToken internal token;
     StakeVault internal vault;

@@ -68,7 +68,7 @@ contract GasOfJobsTest is Gas {
     /// @dev The tests' chain has no limits on code size. These are the limits of EIP-170 and EIP-3860.
     function test_TheCodeFitsOnARealChain() public view {
         assertTrue(address(market).code.length <= 24_576, "the market's code");
-        assertTrue(vm.getCode("contracts/Pools.sol:Pools").length <= 24_576, "the code of the pools");
+        assertTrue(vm.getDeployedCode("contracts/Pools.sol:Pools").length <= 24_576, "the code of the pools");
         uint256 arguments = abi.encode(defaultConfig()).length;
         assertTrue(vm.getCode("contracts/Court.sol:Court").length + arguments <= 49_152, "the code of the deployment");
     }

@@ -12,7 +12,9 @@ import {OddToken} from "./OddToken.sol";
 abstract contract PoolFixture is Fixture {
     uint40 internal constant FUNDING = 7 days;
     uint40 internal constant CLOSES_AT = START + FUNDING;
-    uint40 internal constant POSTING_ENDS_AT = CLOSES_AT + 1 days;
+    uint40 internal constant POSTING_ENDS_AT = START + 1 days; // For a pool that is filled at once.
+    uint40 internal constant CONTINUING = 3 days;
+    uint40 internal constant MAX_CONTINUING = 17 days;
     uint40 internal constant STALL = 3 days;
     uint32 internal constant JOB_DURATION = 20 days;
     uint32 internal constant MAX_DURATION = 30 days;
@@ -43,6 +45,7 @@ abstract contract PoolFixture is Fixture {
         config.bounds.maxDuration = MAX_DURATION;
         config.bounds.maxSteps = 100_000;
         deployAndJoin(config);
+        privateKeys[OWNER] = 1;
         pools = _deployPools();
         addBacker(FIRST);
         addBacker(SECOND);
@@ -99,6 +102,30 @@ abstract contract PoolFixture is Fixture {
         closeRound(payRecord(lease, 7));
     }
 
+    function postSuccessor(Terms memory terms, bytes memory signature) internal {
+        vm.prank(ORGANIZER);
+        jobId = pools.postSuccessor(number, terms, signature);
+    }
+
+    /// @dev Returns the first job's terms with the present verifiers, and all steps that the pool can pay for.
+    function successorTerms() internal returns (Terms memory terms) {
+        (, terms, ) = pools.getPool(number);
+        terms.jobFile = keccak256("successor");
+        terms.verifiers = verifiers;
+        (, terms.steps) = pools.quoteSuccessor(number, uint8(verifiers.length));
+    }
+
+    function approvalDigest(bytes32 predecessor, Terms memory terms) internal view returns (bytes32) {
+        bytes32 kind = keccak256("EIP712Domain(string name,string version,uint256 chainId,address verifyingContract)");
+        bytes32 domain = keccak256(abi.encode(kind, keccak256("Sentinel Pools"), keccak256("1"), block.chainid, pools));
+        kind = keccak256(
+            "Approval(uint64 pool,bytes32 predecessor,uint96 stake,address[] verifiers,uint8 threshold,uint96 deposit)"
+        );
+        bytes32 group = keccak256(abi.encodePacked(terms.verifiers));
+        bytes memory data = abi.encode(kind, number, predecessor, terms.stake, group, terms.threshold, terms.deposit);
+        return keccak256(abi.encodePacked(hex"1901", domain, keccak256(data)));
+    }
+
     function closeAsOrganizer() internal {
         vm.prank(ORGANIZER);
         market.closeJob(jobId);
@@ -133,5 +160,41 @@ abstract contract PoolFixture is Fixture {
         assembly ("memory-safe") {
             deployed := create(0, add(code, 32), mload(code))
         }
+    }
+}
+
+abstract contract PoolChecks is PoolFixture {
+    function expectRefusedRefund(address backer, bytes4 selector) internal {
+        vm.expectPartialRevert(selector);
+        refund(backer);
+    }
+
+    function expectRefusedPosting(bytes4 selector) internal {
+        vm.expectPartialRevert(selector);
+        postPoolJob();
+    }
+
+    /// @dev What the workers, the verifiers and the coordinator have got.
+    function sumEarnings() internal view returns (uint256 total) {
+        total = balanceOf(WORKER) + balanceOf(RIVAL) + balanceOf(COORDINATOR);
+        for (uint256 i = 0; i < verifiers.length; ++i) total += balanceOf(verifiers[i]);
+    }
+
+    /// @dev Refunds the three backers, who must share `left` in proportion, and leave nothing behind.
+    function assertRefunds(uint256 left) internal {
+        address[3] memory backers = [FIRST, SECOND, THIRD];
+        uint256 total = 0;
+        for (uint256 i = 0; i < 3; ++i) {
+            uint256 pledged = pools.getPledge(number, backers[i]).amount;
+            uint256 share = (left * pledged) / getPool().target;
+            uint256 wallet = token.balanceOf(backers[i]);
+            uint256 amount = refund(backers[i]);
+            assertEq(token.balanceOf(backers[i]), wallet + amount, "the backer's wallet");
+            assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
+            total += amount;
+        }
+        assertEq(total, left, "all refunds");
+        assertEq(token.balanceOf(poolAccount()) + balanceOf(poolAccount()), 0, "what remains in the pool");
+        assertEq(token.balanceOf(ORGANIZER) + balanceOf(ORGANIZER), 0, "what the organizer has got");
     }
 }

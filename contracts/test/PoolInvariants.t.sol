@@ -15,7 +15,9 @@ contract PoolHandler is PoolFixture {
         uint256 donated;
         uint256 spent; // What workers, verifiers and the coordinator have got.
         uint256 refunded; // The shares of the full pool.
-        uint256 acceptedJobs;
+        uint256 filledAt;
+        bool hasRefunded;
+        bytes32[] accepted;
         mapping(address backer => uint256) pledged;
         mapping(address backer => uint256) received;
     }
@@ -29,6 +31,8 @@ contract PoolHandler is PoolFixture {
     address[] private _earners;
     mapping(uint64 number => PoolBooks) private _books;
     mapping(bytes32 job => LeaseId) private _newestLease;
+    mapping(bytes32 job => uint256) private _spent;
+    address private _cheat; // The only worker that is slashed. Another one replaces it after its ban.
     uint256 private _seed;
     uint40 private _time;
 
@@ -39,27 +43,29 @@ contract PoolHandler is PoolFixture {
         addBacker(RIVAL);
         for (uint256 i = 0; i < 5; ++i) _wallets[i] = token.balanceOf(_backers[i]);
         _earners = [WORKER, RIVAL, COORDINATOR, verifiers[0], verifiers[1], verifiers[2]];
+        _replaceCheat();
     }
 
     function act(uint256 seed) external {
         _seed = uint256(keccak256(abi.encode(seed, _time)));
-        _time += uint40(_draw(20) == 0 ? _draw(2 * STALL) : _draw(100));
-        vm.warp(_time);
+        _advance(uint40(_draw(30) == 0 ? _draw(2 * STALL) : _draw(100)));
         uint64 count = pools.poolCount();
         _select(_draw(3) == 0 ? uint64(1 + _draw(count)) : count);
         uint256 choice = _draw(100);
-        if (choice < 9 && (jobId != 0 || _time >= getPool().closesAt)) _open();
+        if (choice < 7 && (jobId != 0 || _time >= getPool().closesAt)) _open();
         else if (choice < 58 && getPool().pledged < getPool().target) _pledge();
         else if (choice < 11) _pledge();
-        else if (choice < 30 || (choice < 58 && jobId == 0)) _post();
+        else if (choice < 34 && _books[number].accepted.length != 0) _continue();
+        else if (choice < 36 || (choice < 58 && jobId == 0)) _post();
         else if (choice < 42) _claim();
-        else if (choice < 58) _record();
-        else if (choice < 70) _checkStall();
-        else if (choice < 72) closeAsOrganizer();
-        else if (choice < 73) _replaceVerifiers();
-        else if (choice < 78) _donate();
-        else if (choice < 80) _resolveAll();
-        else if (choice < 86) _collect();
+        else if (choice < 56) _record();
+        else if (choice < 62) _checkStall();
+        else if (choice < 64) closeAsOrganizer();
+        else if (choice < 65) _replaceVerifiers();
+        else if (choice < 68) _donate();
+        else if (choice < 74) _decideAny();
+        else if (choice < 81) _collect();
+        else if (choice < 91) _refundAtTheDeadline();
         else _refund(_draw(5));
     }
 
@@ -69,12 +75,12 @@ contract PoolHandler is PoolFixture {
         uint64 count = pools.poolCount();
         // The first check may only renew an old note.
         for (uint256 i = 0; i < 3; ++i) {
-            _time += STALL;
-            vm.warp(_time);
+            _advance(STALL);
             for (uint64 each = 1; each <= count; ++each) {
                 try pools.checkStall(each) {} catch {}
             }
         }
+        _advance(MAX_CONTINUING);
         for (uint64 each = 1; each <= count; ++each) {
             _select(each);
             _refund(_draw(5));
@@ -100,18 +106,26 @@ contract PoolHandler is PoolFixture {
         assertEq(token.balanceOf(address(pools)), 0, "what the contract of all pools holds");
         assertEq(reached["wrong refund"], 0, "wrong refunds");
         assertEq(reached["blocked refund"], 0, "blocked refunds");
+        assertEq(reached["wrong successor"], 0, "wrong successors");
+        assertEq(reached["blocked successor"], 0, "blocked successors");
     }
 
     function _select(uint64 chosen) private {
         number = chosen;
-        jobId = getPool().job;
+        bytes32[] memory jobs = getPool().jobs;
+        jobId = jobs.length == 0 ? bytes32(0) : jobs[jobs.length - 1];
+    }
+
+    function _advance(uint40 duration) private {
+        _time += duration;
+        vm.warp(_time);
     }
 
     function _open() private {
         Terms memory terms = poolTerms();
         terms.stages = uint16(1 + _draw(2));
-        terms.replicas = uint16(1 + _draw(2));
-        terms.steps = uint32(10 + _draw(2000));
+        terms.replicas = uint16(1 + _draw(3));
+        terms.steps = uint32(10 + _draw(_draw(2) == 0 ? 20 : 2000));
         terms.deadline = uint40(1 + _draw(JOB_DURATION));
         terms.stake = MIN_STAKE;
         terms.startFee = uint96(_draw(2) * _draw(500));
@@ -125,6 +139,7 @@ contract PoolHandler is PoolFixture {
         uint128 amount = pledge(_backers[i], uint128(_draw(getPool().target)));
         _books[number].pledged[_backers[i]] += amount;
         _wallets[i] -= amount;
+        if (getPool().pledged == getPool().target) _books[number].filledAt = _time;
     }
 
     function _post() private {
@@ -133,14 +148,72 @@ contract PoolHandler is PoolFixture {
         uint256 fate = _draw(6);
         if (fate == 0) closeAsOrganizer();
         if (fate == 0 && _draw(2) == 0) _post();
-        if (fate < 2) return;
+        if (fate >= 2) _train();
+    }
+
+    /// @dev The organizer tries a successor, at times with dishonest terms or without the approval that it needs.
+    function _continue() private {
+        if (_isRunning()) _closeAndBook(lastRecord());
+        if (_draw(6) == 0 && _time < _continuingEndsAt()) _replaceVerifiers();
+        bytes32[] storage accepted = _books[number].accepted;
+        bytes32 predecessor = accepted[accepted.length - 1];
+        (, Terms memory earlier, ) = market.getJob(predecessor);
+        Terms memory terms = successorTerms();
+        bool isDue = terms.steps != 0 && _time < _continuingEndsAt();
+        if (_tamper(terms)) isDue = false;
+        bytes memory signature;
+        if (earlier.verifiers[0] != terms.verifiers[0]) {
+            address signer = _draw(3) == 0 ? verifiers[0] : OWNER;
+            signature = sign(signer, approvalDigest(predecessor, terms));
+            if (signer != OWNER) isDue = false;
+        }
+        vm.prank(ORGANIZER);
+        try pools.postSuccessor(number, terms, signature) returns (bytes32 job) {
+            ++reached[isDue ? "successor" : "wrong successor"];
+            if (signature.length != 0) ++reached["approved successor"];
+            if (jobId != predecessor) ++reached["successor after a rejection"];
+            jobId = job;
+        } catch {
+            ++reached[isDue ? "blocked successor" : "refused successor"];
+            return;
+        }
+        if (_draw(5) == 0) closeAsOrganizer();
+        else _train();
+        if (_draw(3) == 0) _decideAny();
+        // Few pools would reach their fifth job by separate actions.
+        if (_draw(2) == 0) _continue();
+    }
+
+    function _tamper(Terms memory terms) private returns (bool hasTampered) {
+        uint256 choice = _draw(25);
+        if (choice == 0) ++terms.steps;
+        // Fewer steps leave the money for the higher prices.
+        else if (choice < 5) terms.steps -= terms.steps / 3;
+        if (choice == 1) ++terms.price;
+        if (choice == 2) ++terms.verifierPrice;
+        if (choice == 3) ++terms.startFee;
+        if (choice == 4) ++terms.storageFee;
+        return choice < 5;
+    }
+
+    function _train() private {
         _closeAndBook(emptyRecord());
-        if (_draw(3) != 0) _claim();
-        if (_draw(2) == 0) checkStall();
+        if (_draw(3) == 0) checkStall();
+        if (_draw(4) == 0) return;
+        _claim();
+        _record();
+        if (_draw(8) == 0 && _time + STALL < getJob().closesAt) _checkStall();
     }
 
     function _claim() private {
-        _newestLease[jobId] = claim(_draw(2) == 0 ? WORKER : RIVAL, uint16(_draw(2)));
+        address[4] memory workers = [WORKER, RIVAL, _cheat, _cheat];
+        _newestLease[jobId] = claim(workers[_draw(4)], getSlot(0).vacant ? 0 : 1);
+    }
+
+    function _replaceCheat() private {
+        _cheat = address(uint160(0x9000 + _earners.length));
+        _earners.push(_cheat);
+        join(_cheat);
     }
 
     function _record() private {
@@ -154,25 +227,73 @@ contract PoolHandler is PoolFixture {
         uint256 earlier = _sumEarnings();
         (Job memory job, Terms memory terms, ) = market.getJob(jobId);
         market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
-        _books[number].spent += _sumEarnings() - earlier;
-        if (job.rounds == 0) ++_books[number].acceptedJobs;
+        _book(_sumEarnings() - earlier);
+        if (job.rounds != 0) return;
+        _books[number].accepted.push(jobId);
+        if (_books[number].accepted.length == 5) ++reached["fifth job"];
+    }
+
+    function _book(uint256 amount) private {
+        _books[number].spent += amount;
+        _spent[jobId] += amount;
+    }
+
+    function _decideAny() private {
+        bytes32 newest = jobId;
+        bytes32[] storage accepted = _books[number].accepted;
+        for (uint256 i = 0; i < accepted.length; ++i) {
+            jobId = accepted[i];
+            Job memory job = getJob();
+            if (_time < job.endsAt || job.payroll.numSamples == 0 || _draw(3) == 0) continue;
+            _decide(uint32(1 + _draw(job.payroll.numSamples)));
+            if (getJob().payroll.steps.returned == job.payroll.steps.returned) continue;
+            if (jobId != newest) ++reached["forfeit after a successor"];
+            if (_books[number].hasRefunded) ++reached["forfeit after a refund"];
+        }
+        jobId = newest;
+    }
+
+    /// @dev Decides a sample of an ended job by a slash, a settlement or the owner's word.
+    function _decide(uint32 sample) private {
+        Outcome outcome = getSample(sample).outcome;
+        if (outcome != Outcome.Pending && outcome != Outcome.Failed) return;
+        (, Terms memory terms, ) = market.getJob(jobId);
+        bool canAudit = outcome == Outcome.Pending && terms.verifiers[0] == verifiers[0];
+        address accused = market.getLease(jobId, _newestLease[jobId]).worker;
+        if (canAudit && accused == _cheat && getSample(sample).worker == _cheat) {
+            // The verifiers' earnings now include a reward from the stake, which the pool does not pay.
+            uint256 escrow = vault.escrow();
+            slash(_newestLease[jobId]);
+            _book(escrow - vault.escrow());
+            _replaceCheat();
+            ++reached["slash"];
+        } else {
+            uint256 earlier = _sumEarnings();
+            _advance(SLASHABLE);
+            if (canAudit && _draw(2) == 0) settle(sample, _draw(2) == 0 ? Outcome.Passed : Outcome.Failed);
+            else resolve(sample, _draw(4) == 0);
+            _book(_sumEarnings() - earlier);
+        }
     }
 
     function _resolveAll() private {
-        if (jobId == 0) return;
-        uint256 earlier = _sumEarnings();
-        uint32 count = getJob().payroll.numSamples;
-        for (uint32 sample = 1; sample <= count; ++sample) {
-            if (getSample(sample).outcome == Outcome.Pending) resolve(sample, _draw(2) == 0);
+        bytes32[] storage accepted = _books[number].accepted;
+        for (uint256 i = 0; i < accepted.length; ++i) {
+            jobId = accepted[i];
+            uint256 earlier = _sumEarnings();
+            uint32 count = getJob().payroll.numSamples;
+            for (uint32 sample = 1; sample <= count; ++sample) {
+                Outcome outcome = getSample(sample).outcome;
+                if (outcome == Outcome.Pending || outcome == Outcome.Failed) resolve(sample, _draw(2) == 0);
+            }
+            _book(_sumEarnings() - earlier);
         }
-        _books[number].spent += _sumEarnings() - earlier;
+        _select(number);
     }
 
     function _checkStall() private {
-        if (getPool().notedAt != 0 && _draw(2) == 0) {
-            _time += STALL;
-            vm.warp(_time);
-        }
+        if (getPool().notedAt == 0) checkStall();
+        _advance(STALL);
         checkStall();
         ++reached[getPool().notedAt == _time ? "steps noted" : "stalled job closed"];
     }
@@ -202,6 +323,15 @@ contract PoolHandler is PoolFixture {
         ++reached["withdrawal by the organizer"];
     }
 
+    /// @dev Tries a refund in the last second for a successor, and one in the first second after it.
+    function _refundAtTheDeadline() private {
+        _advance(uint40(_continuingEndsAt()) - 1 - _time);
+        _refund(_draw(5));
+        _advance(1);
+        for (uint256 i = 0; i < 3; ++i) _refund(_draw(5));
+        _decideAny();
+    }
+
     function _refund(uint256 i) private {
         Pools.Pool memory pool = getPool();
         PoolBooks storage books = _books[number];
@@ -217,6 +347,7 @@ contract PoolHandler is PoolFixture {
                 ++reached["pledge taken back"];
                 return;
             }
+            books.hasRefunded = true;
             books.refunded += amount;
             books.received[_backers[i]] += amount;
             uint256 total = books.received[_backers[i]];
@@ -225,7 +356,8 @@ contract PoolHandler is PoolFixture {
             if (total > share + books.donated + 4) ++reached["wrong refund"];
             if (_holdsPay()) ++reached["advance"];
             else if (total < share) ++reached["wrong refund"];
-            ++reached[books.acceptedJobs == 0 ? "refund without a job" : "refund after a job"];
+            ++reached[books.accepted.length == 0 ? "refund without a job" : "refund after a job"];
+            if (books.accepted.length > 1) ++reached["refund after a successor"];
         } catch (bytes memory reason) {
             if (_holdsPay() && bytes4(reason) == Pools.NothingToRefund.selector) return;
             if (isDue) ++reached["blocked refund"];
@@ -238,17 +370,36 @@ contract PoolHandler is PoolFixture {
     }
 
     function _holdsPay() private view returns (bool) {
-        return jobId != 0 && getJob().payroll.steps.held != 0;
+        bytes32[] storage accepted = _books[number].accepted;
+        for (uint256 i = 0; i < accepted.length; ++i) {
+            Job memory job = market.getProgress(accepted[i]);
+            if (job.payroll.steps.held + job.payroll.steps.frozen != 0) return true;
+        }
+        return false;
+    }
+
+    function _isRunning() private view returns (bool) {
+        if (jobId == 0) return false;
+        Job memory job = getJob();
+        return _time < (job.claimed ? job.endsAt : job.closesAt);
+    }
+
+    /// @dev The rule for successors, from the market and the handler's books alone.
+    function _continuingEndsAt() private view returns (uint256) {
+        PoolBooks storage books = _books[number];
+        (Job memory job, Terms memory terms, ) = market.getJob(books.accepted[books.accepted.length - 1]);
+        if (books.hasRefunded || books.accepted.length == 5 || job.recordedSteps == terms.steps) return 0;
+        uint256 end = job.claimed ? job.endsAt : job.closesAt;
+        if (job.payroll.steps.held != 0 || job.payroll.settledAt > end + 14 days) return end + MAX_CONTINUING;
+        return (job.payroll.settledAt > end ? job.payroll.settledAt : end) + CONTINUING;
     }
 
     /// @dev The rule for refunds, from the job's state and the time alone.
     function _mayRefund(Pools.Pool memory pool) private view returns (bool) {
         if (pool.pledged != pool.target) return true;
-        if (pool.job != 0) {
-            Job memory job = getJob();
-            if (_time < (job.claimed ? job.endsAt : job.closesAt)) return false;
-        }
-        return _books[number].acceptedJobs != 0 || _time >= pool.closesAt + 1 days;
+        if (_isRunning()) return false;
+        if (_books[number].accepted.length == 0) return _time >= _books[number].filledAt + 1 days;
+        return _time >= _continuingEndsAt();
     }
 
     function _checkPool(uint64 each) private view returns (uint256 escrow) {
@@ -264,10 +415,11 @@ contract PoolHandler is PoolFixture {
         assertEq(backers, 0, "backers without a pledge");
         assertEq(pool.pledged, pledged, "pledged");
         assertTrue(pledged <= pool.target, "pledges within the target");
-        assertTrue(books.acceptedJobs <= 1, "at most one accepted job");
-        if (pool.job != 0) {
-            (Job memory job, , ) = market.getJob(pool.job);
-            if (!job.refunded) escrow = job.budget - books.spent - job.refund;
+        assertTrue(pool.jobs.length <= 5, "at most five jobs");
+        for (uint256 i = 0; i < books.accepted.length; ++i) assertEq(pool.jobs[i], books.accepted[i], "a job");
+        for (uint256 i = 0; i < pool.jobs.length; ++i) {
+            Job memory job = market.getProgress(pool.jobs[i]);
+            escrow += job.budget - _spent[pool.jobs[i]] - job.refund;
         }
         uint256 held = token.balanceOf(address(pool.account)) + balanceOf(address(pool.account)) + escrow;
         assertEq(pledged + books.donated, books.spent + books.refunded + held, "in = pay + fees + refunds + held");
@@ -317,10 +469,19 @@ contract PoolInvariantsTest is Assertions {
         }
         _handler.checkBooks();
         _handler.windDown();
-        string[10] memory states = [
+        string[19] memory states = [
             "opened",
             "posted",
             "advance",
+            "successor",
+            "refused successor",
+            "approved successor",
+            "successor after a rejection",
+            "fifth job",
+            "slash",
+            "forfeit after a successor",
+            "forfeit after a refund",
+            "refund after a successor",
             "pledge taken back",
             "posted again",
             "steps noted",

@@ -12,43 +12,7 @@ import {Pools} from "../Pools.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {OddToken} from "./OddToken.sol";
-import {PoolFixture} from "./PoolFixture.sol";
-
-abstract contract PoolChecks is PoolFixture {
-    function expectRefusedRefund(address backer, bytes4 selector) internal {
-        vm.expectPartialRevert(selector);
-        refund(backer);
-    }
-
-    function expectRefusedPosting(bytes4 selector) internal {
-        vm.expectPartialRevert(selector);
-        postPoolJob();
-    }
-
-    /// @dev What the workers, the verifiers and the coordinator have got.
-    function sumEarnings() internal view returns (uint256 total) {
-        total = balanceOf(WORKER) + balanceOf(RIVAL) + balanceOf(COORDINATOR);
-        for (uint256 i = 0; i < verifiers.length; ++i) total += balanceOf(verifiers[i]);
-    }
-
-    /// @dev Refunds the three backers, who must share `left` in proportion, and leave nothing behind.
-    function assertRefunds(uint256 left) internal {
-        address[3] memory backers = [FIRST, SECOND, THIRD];
-        uint256 total = 0;
-        for (uint256 i = 0; i < 3; ++i) {
-            uint256 pledged = pools.getPledge(number, backers[i]).amount;
-            uint256 share = (left * pledged) / getPool().target;
-            uint256 wallet = token.balanceOf(backers[i]);
-            uint256 amount = refund(backers[i]);
-            assertEq(token.balanceOf(backers[i]), wallet + amount, "the backer's wallet");
-            assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
-            total += amount;
-        }
-        assertEq(total, left, "all refunds");
-        assertEq(token.balanceOf(poolAccount()) + balanceOf(poolAccount()), 0, "what remains in the pool");
-        assertEq(token.balanceOf(ORGANIZER) + balanceOf(ORGANIZER), 0, "what the organizer has got");
-    }
-}
+import {PoolChecks} from "./PoolFixture.sol";
 
 contract PoolFundingTest is PoolChecks {
     function test_APoolKeepsWhatItWasOpenedWith() public {
@@ -189,6 +153,7 @@ contract PoolFundingTest is PoolChecks {
         number = open(poolTerms());
         startTraining();
         closeRound(lastRecord());
+        wait(CONTINUING);
         assertRefunds(TARGET - sumEarnings());
         number = earlier;
         expectRefusedRefund(SECOND, Pools.NothingToRefund.selector);
@@ -210,10 +175,12 @@ contract PoolFundingTest is PoolChecks {
 
     function test_ATokenCannotEnterThePoolsAgain() public {
         pledge(FIRST, FIRST_PLEDGE);
-        bytes[5] memory calls = [
+        bytes[7] memory calls = [
             abi.encodeCall(pools.open, (poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p")),
             abi.encodeCall(pools.pledge, (number, MIN_PLEDGE)),
             abi.encodeCall(pools.postJob, (number)),
+            abi.encodeCall(pools.postSuccessor, (number, poolTerms(), "")),
+            abi.encodeCall(pools.quoteSuccessor, (number, 3)),
             abi.encodeCall(pools.checkStall, (number)),
             abi.encodeCall(pools.refund, (number))
         ];
@@ -253,7 +220,7 @@ contract PoolJobTest is PoolChecks {
         terms.deadline = clock() + JOB_DURATION;
         assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
         assertEq(job.submitter, poolAccount(), "submitter");
-        assertEq(getPool().job, jobId, "the pool's job");
+        assertEq(getPool().jobs[0], jobId, "the pool's job");
         assertEq(vault.escrow(), TARGET, "escrow");
         assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
     }
@@ -267,6 +234,17 @@ contract PoolJobTest is PoolChecks {
         expectRefusedPosting(Pools.PostingIsOver.selector);
         assertRefunds(TARGET);
         assertEq(token.balanceOf(THIRD), WALLET, "the last backer's wallet");
+    }
+
+    function test_TheTimeToPostCountsFromTheLastPledge() public {
+        pledge(FIRST, FIRST_PLEDGE);
+        assertEq(getPool().filledAt, 0, "not full");
+        vm.warp(CLOSES_AT - 1);
+        pledge(SECOND, WALLET);
+        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitPosting.selector, clock() + 1 days));
+        refund(FIRST);
+        wait(1 days - 1);
+        postPoolJob();
     }
 
     function test_ARejectedJobIsPostedAgainOrCostsNothing() public {
@@ -298,6 +276,7 @@ contract PoolJobTest is PoolChecks {
         closeAsOrganizer();
         expectRefusedPosting(Pools.PoolIsSpent.selector);
         assertEq(sumEarnings(), ACCEPTANCE_FEES, "fees");
+        wait(CONTINUING);
         assertRefunds(TARGET - ACCEPTANCE_FEES);
     }
 
@@ -306,6 +285,7 @@ contract PoolJobTest is PoolChecks {
         closeAsOrganizer();
         donate(ACCEPTANCE_FEES);
         expectRefusedPosting(Pools.PoolIsSpent.selector);
+        wait(CONTINUING);
         assertRefunds(TARGET);
     }
 
@@ -328,13 +308,14 @@ contract PoolJobTest is PoolChecks {
         wait(GRACE - 1);
         expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
         closeRound(payRecord(lease, 3));
-        wait(1);
+        wait(1 + CONTINUING);
         assertRefunds(2 * TARGET - sumEarnings());
     }
 
     function test_ABackerIsRefundedOnceAndStaysABacker() public {
         startTraining();
         closeRound(lastRecord());
+        wait(CONTINUING);
         refund(FIRST);
         expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
         expectRefusedRefund(STRANGER, Pools.NothingToRefund.selector);
@@ -356,10 +337,11 @@ contract PoolJobTest is PoolChecks {
         assertRefunds(0);
     }
 
-    function test_AJobThatLosesItsVerifiersIsRefundedAtOnce() public {
+    function test_AJobThatLosesItsVerifiersIsRefunded() public {
         startTraining();
         remove(verifiers[0]);
         remove(verifiers[1]);
+        wait(CONTINUING);
         assertRefunds(TARGET - sumEarnings());
     }
 
@@ -379,6 +361,7 @@ contract PoolJobTest is PoolChecks {
         startJob();
         closeAsOrganizer();
         assertEq(sumEarnings(), 30_750_000, "the fees of the verifiers and the coordinator");
+        wait(CONTINUING);
         assertRefunds(BUDGET + terms.storageFee);
     }
 
@@ -395,6 +378,7 @@ contract PoolJobTest is PoolChecks {
                 vm.prank(ORGANIZER);
                 vault.withdraw(account);
             }
+            wait(CONTINUING);
             assertRefunds(TARGET - (sumEarnings() - earlier));
         }
     }
@@ -415,6 +399,7 @@ contract PoolJobTest is PoolChecks {
         vault.withdraw(account);
         vm.stopPrank();
         assertTrue(!vault.actsFor(account, STRANGER), "the organizer's own hot key");
+        wait(CONTINUING);
         assertRefunds(TARGET - sumEarnings());
     }
 
@@ -438,12 +423,13 @@ contract PoolJobTest is PoolChecks {
         vm.expectRevert(refusal);
         account.closeJob(0);
         vm.expectRevert(refusal);
-        account.collect(0);
+        account.collect();
     }
 
     function test_ABackerThatCannotReceiveBlocksNobody() public {
         startTraining();
         closeRound(lastRecord());
+        wait(CONTINUING);
         uint256 left = TARGET - sumEarnings();
         token.refuse(FIRST);
         expectRefusedRefund(FIRST, OddToken.BlockedAccount.selector);
@@ -455,6 +441,7 @@ contract PoolJobTest is PoolChecks {
     function test_ATokenThatStartsToKeepAPartBlocksNoRefund() public {
         startTraining();
         closeRound(lastRecord());
+        wait(CONTINUING);
         uint256 left = TARGET - sumEarnings();
         token.keep(true);
         assertEq(refund(THIRD) + refund(SECOND) + refund(FIRST), left - left / 100, "refunds");
@@ -477,7 +464,7 @@ contract PoolJobTest is PoolChecks {
         else if (ending == 1) closeAsOrganizer();
         else if (ending == 2) wait(JOB_DURATION);
         else for (uint256 i = 0; i < 2; ++i) remove(verifiers[i]);
-        wait(GRACE);
+        wait(GRACE + CONTINUING);
         assertRefunds(TARGET + donation - sumEarnings());
         assertEq(vault.escrow(), 0, "escrow");
     }
@@ -494,6 +481,7 @@ contract PoolJobTest is PoolChecks {
         closeRound(payRecord(claim(WORKER, 0), uint32(seed % STEPS)));
         closeRound(lastRecord());
 
+        wait(CONTINUING);
         uint256 left = TARGET - sumEarnings();
         for (uint256 i = 0; i < count; ++i) {
             address backer = address(uint160(0x8000 + (((seed >> 8) + i) % count)));
@@ -516,6 +504,7 @@ contract PoolAdvancesTest is PoolChecks {
         LeaseId memory lease = claim(WORKER, 0);
         for (uint32 i = 0; i < 3; ++i) closeRound(payRecord(lease, 11 + i));
         closeRound(lastRecord());
+        wait(MAX_CONTINUING);
     }
 
     function test_AnEarlyRefundLosesNothingOfLaterReturns() public {
@@ -531,7 +520,6 @@ contract PoolAdvancesTest is PoolChecks {
 
     function testFuzz_AdvancesChangeNobodysShare(uint256 seed) public {
         address[3] memory backers = [FIRST, SECOND, THIRD];
-        wait(SLASHABLE);
         for (uint32 sample = 1; sample <= 3; ++sample) {
             seed = uint256(keccak256(abi.encode(seed)));
             refund(backers[seed % 3]);
@@ -565,7 +553,7 @@ contract PoolStallTest is PoolChecks {
         wait(1);
         checkStall();
         assertEq(getJob().closesAt, until, "closed");
-        wait(GRACE);
+        wait(GRACE + CONTINUING);
         assertRefunds(TARGET - sumEarnings());
     }
 
@@ -597,7 +585,7 @@ contract PoolStallTest is PoolChecks {
         checkStall();
         postPoolJob();
         checkStall();
-        wait(STALL);
+        wait(ACCEPTANCE);
         postPoolJob();
         closeRound(emptyRecord());
         checkStall();

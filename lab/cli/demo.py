@@ -1,4 +1,4 @@
-"""`sentinel-lab demo` and `sentinel-lab demo-run`."""
+"""`sentinel-lab demo`, `sentinel-lab demo-run` and `sentinel-lab real-run`."""
 
 from __future__ import annotations
 
@@ -65,3 +65,41 @@ def demo_run(context: CommandContext, *, out: Path) -> None:
 
     with interruptible():
         run_open_run(context, make_run_folder(out))
+
+
+@subcommand(click.Group(), "real-run", example="sentinel-lab real-run")
+@click.option("--tokens", default="3M", show_default=True, help="The tokens that the pool pays for.")
+@click.option(
+    "--text",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    multiple=True,
+    help="Train on this UTF-8 file; repeatable. Default: Jane Austen's novels, from a Debian package.",
+)
+@click.option("--keep", is_flag=True, help="Keep the network and its page until you press Enter, also after a failure.")
+@click.option(
+    "--report",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    help="Start no swarm, and report the run in this folder again.",
+)
+@_out_option
+def real_run(
+    context: CommandContext, *, tokens: str, text: tuple[Path, ...], keep: bool, report: Path | None, out: Path
+) -> None:
+    """Let a pool pay a swarm to train a small model on English text, and compare it with a local run.
+
+    This takes about an hour, and needs PostgreSQL, SeaweedFS and Chromium. The exit code is 0 only if the run
+    finishes as a successor, only the cheat loses stake, and the money adds up on the chain.
+    """
+    from lab.demo.real_run.report import read_finished, write_report
+    from lab.demo.real_run.run import run_swarm
+    from lab.demo.real_run.summary import find_failures
+    from lab.demo.run import conclude
+    from sentinel_market.cli.tuning import open_terminal
+    from sentinel_market.utils.interrupts import interruptible
+
+    terminal = open_terminal(context)
+    with interruptible():
+        folder = report or run_swarm(out, text, terminal, tokens=tokens, keep=keep)
+        summary, money = read_finished(folder)
+        terminal.print(f"\n{write_report(folder, summary, money)}\n\nThe models and the pictures are in {folder}")
+        conclude(context, folder, summary, failures=find_failures(summary, money))

@@ -15,6 +15,7 @@ from sentinel_market.utils.version import __version__
 COMMANDS: Final[CommandTable] = {
     "demo": ("lab.cli.demo:demo", "Run the whole market on this machine: train, cheat, catch, pay."),
     "demo-run": ("lab.cli.demo:demo_run", "Play an open run on this machine: pledge, train, pull, refund."),
+    "real-run": ("lab.cli.demo:real_run", "Train a small English model in an open run, for about an hour."),
     "worker": ("lab.cli.worker:worker", "Run a worker that cheats."),
 }
 

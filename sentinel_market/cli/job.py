@@ -14,8 +14,8 @@ from typing import Any
 import click
 
 from sentinel_market.cli.common import PATH, CommandContext, base_option, subcommand
-from sentinel_market.cli.output import format_fields, format_table, to_json
-from sentinel_market.cli.pool import format_pools, pledge, pool_json, refund
+from sentinel_market.cli.output import format_fields, format_paragraph, format_table, to_json
+from sentinel_market.cli.pool import find_newest_job, format_pools, pledge, pool_json, refund
 from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.tune import continue_job
 from sentinel_market.network.chain.submitter import (
@@ -66,7 +66,7 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
             f"{job.recorded_steps}/{job.terms.steps}",
             f"{len(job.holders)}/{len(job.slots)}",
             show_amount(job.budget),
-            context.display_name(job.submitter),
+            _name_submitter(context, job),
         )
         for job in jobs
     ]
@@ -120,6 +120,8 @@ def show(context: CommandContext, number: int) -> None:
     if not job.is_accepted:
         fields["acceptance"] = "none" if job.is_closed else f"awaited for {job.closes_at - job.time:,} s more"
     text = format_fields(fields)
+    if pool:
+        text += f"\n\n{format_paragraph(describe_pool(pool))}"
     if not job.is_closed:
         text += "\n\n" + _format_slots(context, job)
         text += f"\n\nTo see what it waits for: sentinel job watch {number} --once"
@@ -153,7 +155,8 @@ def watch(
     """
     if network is not None:
         use_join_line(context, network)
-    get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
+    # A wrong number is reported before the slow import and the password.
+    number = find_newest_job(context, number, trained=False)
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal
     from sentinel_market.submitter.client import Client
@@ -202,17 +205,26 @@ def watch(
     metavar="FILE",
     help="The chat_template.jinja of its result, if the job was posted from another machine.",
 )
-def pull(context: CommandContext, *, number: int, folder: Path, key: str, **options: Any) -> None:
+@click.option("--network", metavar="LINE", help="Join line of the job's network, which later commands remember.")
+def pull(context: CommandContext, *, number: int, folder: Path, key: str, network: str | None, **options: Any) -> None:
     """Download a job's latest model to a new directory, and verify it against the chain.
 
-    If it is interrupted, the same command resumes the download.
+    If it is interrupted, the same command resumes the download. Without --record, a pool's job stands for its newest
+    successor.
     """
+    if network is not None:
+        use_join_line(context, network)
     get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal, result_json
     from sentinel_market.submitter.pull import describe_optimizer_state
+    from sentinel_market.submitter.receipt import read_receipt
     from sentinel_market.train.tune import TuneResult
 
+    receipt = read_receipt(folder)
+    adds_to_own_result = receipt is not None and receipt.job_number == number
+    if options["record"] is None and not adds_to_own_result:
+        number = find_newest_job(context, number, trained=True)
     with unlocked_client(context, key) as client:
         record = client.job(number).result(folder, **options)
     if context.as_json:
@@ -252,6 +264,11 @@ def close(context: CommandContext, number: int, key: str) -> None:
 job_group.add_command(continue_job)
 job_group.add_command(pledge)
 job_group.add_command(refund)
+
+
+def _name_submitter(context: CommandContext, job: Job) -> str:
+    pool = context.reader.pools.find_pool(job)
+    return f"pool {pool.number}" if pool else context.display_name(job.submitter)
 
 
 def _read_state(context: CommandContext, job: Job) -> str:

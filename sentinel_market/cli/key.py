@@ -1,12 +1,18 @@
-"""`sentinel key`: create, list and rotate identities."""
+"""`sentinel key`: create, import, list and rotate identities."""
 
 from __future__ import annotations
+
+import sys
+from typing import Final
 
 import click
 
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.prompts import describe_backup
+from sentinel_market.utils.errors import KeystoreError
+
+_MAX_INPUT_BYTES: Final = 1024
 
 
 @click.group()
@@ -29,6 +35,31 @@ def new(context: CommandContext, name: str, light: bool) -> None:
         "Both addresses need gas. The account also needs the money for stake or jobs.\n"
         f"If you lose the cold key, you lose the stake and the pay. {describe_backup(context)}",
     )
+
+
+@subcommand(key, "import", example="sentinel key import wallet\nsentinel key import wallet < private-key.txt")
+@click.argument("name")
+def import_key(context: CommandContext, name: str) -> None:
+    """Create an identity from a wallet's private key, for example to pull a model that the wallet has backed.
+
+    The command asks for the key without showing it, or reads it from the standard input.
+    """
+    if click.get_current_context().args:
+        raise KeystoreError("give only a name, and if you have typed the key too, delete it from your shell's history")
+    context.keystore.require_unused(name)
+    if sys.stdin.isatty():
+        private_key = click.prompt("Private key", hide_input=True, err=True)
+    else:
+        private_key = sys.stdin.buffer.read(_MAX_INPUT_BYTES).decode("utf-8-sig", errors="replace")
+    identity = context.keystore.import_key(name, private_key, context.get_password(name, new=True))
+    context.print_result(
+        vars(identity),
+        f"{name}\n  account  {identity.account}\n"
+        f"Whoever has {context.keystore.path(name, 'cold')} and its password controls this account on every chain.",
+    )
+
+
+import_key.allow_extra_args = True  # click's own error would repeat the extra argument, which may be the key.
 
 
 @subcommand(key, "list", example="sentinel key list --json")

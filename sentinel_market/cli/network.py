@@ -139,14 +139,14 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     The defaults marked "real" hold with --token ADDRESS.
     """
     from sentinel_market.cli.membership.systemd import describe_unit, install_network_unit
-    from sentinel_market.coordinator.wheel import require_chart_library
+    from sentinel_market.coordinator.wheel import require_page_libraries
     from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.launch import run_detached, run_network, split_options
     from sentinel_market.network.hosting.options import check_options, normalize_options
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
-    require_chart_library()
+    require_page_libraries()
     # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {}

@@ -1,4 +1,4 @@
-"""The owner's commands under `sentinel network`: manage verifiers, reports, leftover pay and the ownership.
+"""The owner's commands under `sentinel network`: manage verifiers, reports, leftover pay, successors and the ownership.
 
 The commands look for the owner's key in this home, and in the folder of the network that this home hosts. A multisig
 has no key here, so `--dry-run` prints the transaction that the multisig must propose.
@@ -171,7 +171,47 @@ def resolve(
     context.print_result({outcome: [sample.number for sample in chosen]}, f"{amount} is {outcome} to {recipient}.")
 
 
-COMMANDS = (admit, remove, reports, resolve, transfer_ownership, accept_ownership)
+@command("approve", example="sentinel network approve 1 --verifier $ADDRESS")
+@click.argument("number", metavar="POOL", type=click.IntRange(1))
+@click.option("--verifier", "verifiers", multiple=True, metavar="ADDRESS|NAME", help="Each verifier of the successor.")
+@click.option("--stake", metavar="AMOUNT", help="Stake that a worker of the successor reserves for a slot.")
+@click.option("--dry-run", "unsigned", is_flag=True, help="Print the EIP-712 digest for a multisig to sign.")
+@yes_option
+def approve(
+    context: CommandContext, *, number: int, verifiers: tuple[str, ...], stake: str | None, unsigned: bool, yes: bool
+) -> None:
+    """Let an interrupted pool continue with other verifiers or another stake, as the network's owner.
+
+    It sends nothing, and prints the organizer's command with your signature.
+    """
+    from sentinel_market.submitter import approval
+
+    chain = context.reader
+    pool = chain.pools.get_pool(number)
+    accounts = [context.resolve_account(verifier) for verifier in verifiers]
+    terms = approval.plan_successor_terms(chain, pool, verifiers=accounts, stake=stake)
+    digest = approval.digest_approval(chain, pool, terms)
+    context.print_note(format_fields(approval.describe_approval(pool, terms)))
+    context.print_note("A verifier that colludes with the organizer can take the pool's money.")
+    if unsigned:
+        context.print_result({"digest": f"0x{digest}"}, f"The digest to sign is 0x{digest}")
+        return
+    owner = chain.registry.owner()
+    local_key = context.find_identity(owner)
+    if local_key is None:
+        raise ConfigError(f"this home has no key of the owner {owner}; add --dry-run to get the digest for a multisig")
+    if not (yes or confirm("Sign this? You cannot revoke it.", otherwise="nothing was signed")):
+        context.print_result({"approval": None}, "Nothing was signed.")
+        return
+    key_context, identity = local_key
+    key = key_context.keystore.open_cold(identity.name, key_context.get_password(identity.name))
+    signature = approval.sign_approval(digest, key)
+    flags = f"{approval.format_approved_flags(terms)} --approval {signature}"
+    words = f"sentinel job continue {pool.accepted_jobs[-1].number} {flags}"
+    context.print_result({"approval": signature, "command": words}, f"Send the organizer this command:\n{words}")
+
+
+COMMANDS = (admit, remove, reports, resolve, approve, transfer_ownership, accept_ownership)
 
 
 def _format_samples(job: Job, samples: Sequence[Sample]) -> str:

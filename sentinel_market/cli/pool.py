@@ -9,11 +9,12 @@ import click
 from sentinel_market.cli.common import CommandContext, command, yes_option
 from sentinel_market.cli.output import format_paragraph, format_table, to_json
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
+from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.funds import require_funds
 from sentinel_market.network.identity import choose_submitter
-from sentinel_market.protocol.pool import Pool
+from sentinel_market.protocol.pool import Pool, describe_architecture
 from sentinel_market.submitter.backing import review_pool
-from sentinel_market.submitter.books import describe_pool
+from sentinel_market.submitter.books import describe_pool, find_current_job
 from sentinel_market.utils.amounts import brief_amount, show_amount
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
@@ -37,7 +38,12 @@ def pledge(
         use_join_line(context, network)
     chain = context.reader
     review = review_pool(chain, number)
-    facts = {"proposal": review.proposal.model_dump(), "prices": review.prices, "warnings": review.warnings}
+    facts = {
+        "proposal": review.proposal.model_dump(),
+        "prices": review.prices,
+        "warnings": review.warnings,
+        "architecture": describe_architecture(review.spec.model),
+    }
     if amount is None:
         context.print_result(pool_json(review.pool) | facts, str(review))
         return
@@ -69,7 +75,7 @@ def pledge(
 @_pool_number
 @_key
 def refund(context: CommandContext, number: int, key: str) -> None:
-    """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the job.
+    """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the run.
 
     Repeat it if held or frozen pay is returned later.
     """
@@ -78,9 +84,27 @@ def refund(context: CommandContext, number: int, key: str) -> None:
     amount = sender.pools.refund(number)
     text = f"{brief_amount(amount)} has returned to your wallet."
     pool = sender.pools.get_pool(number)
-    if pool.job and pool.job.undecided_pay:
+    if any(job.undecided_pay for job in pool.jobs):
         text += f" {describe_pool(pool)}"
     context.print_result({"amount": str(amount)}, format_paragraph(text))
+
+
+def find_newest_job(context: CommandContext, number: int, *, trained: bool) -> int:
+    """Return the number of a job's newest successor, or else its own. Raises ConfigError if there is no such job.
+
+    Args:
+        trained: Skip the successors that have no recorded step.
+    """
+    pool = context.reader.pools.find_pool(get_job(context.reader, number))
+    if pool is None:
+        return number
+    newest = find_current_job(pool)
+    if trained:
+        newest = next((job for job in reversed(pool.jobs) if job.recorded_steps), None)
+    if newest is None or newest.number <= number:
+        return number
+    context.print_note(f"The run of pool {pool.number} has gone on in job {newest.number}, which is used instead.")
+    return newest.number
 
 
 def format_pools(context: CommandContext, pools: list[Pool]) -> str:
@@ -88,13 +112,14 @@ def format_pools(context: CommandContext, pools: list[Pool]) -> str:
     rows = []
     for pool in pools:
         funding = f"{show_amount(pool.pledged, unit=False)} of {show_amount(pool.target)}"
-        job_number = pool.job.number if pool.job else ""
+        jobs = ", ".join(str(job.number) for job in pool.jobs)
         organizer = context.display_name(pool.organizer)
-        rows.append((pool.number, pool.state, funding, pool.num_backers, job_number, organizer))
-    return format_table(("POOL", "STATE", "PLEDGED", "BACKERS", "JOB", "ORGANIZER"), rows)
+        rows.append((pool.number, pool.state, funding, pool.num_backers, jobs, organizer))
+    return format_table(("POOL", "STATE", "PLEDGED", "BACKERS", "JOBS", "ORGANIZER"), rows)
 
 
 def pool_json(pool: Pool) -> dict[str, Any]:
-    """Return a pool for `--json`. Amounts are strings, and its job is a number."""
+    """Return a pool for `--json`. Amounts are strings, and its jobs are numbers."""
     amounts = {name: str(getattr(pool, name)) for name in ("target", "pledged", "missing", "min_pledge")}
-    return {**to_json(pool), **amounts, "state": pool.state, "job": pool.job and pool.job.number}
+    jobs = {"job": pool.last_posted and pool.last_posted.number, "jobs": [job.number for job in pool.jobs]}
+    return {**to_json(pool), **amounts, **jobs, "state": pool.state, "continuing_ends_at": pool.continuing_ends_at}

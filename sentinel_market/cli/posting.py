@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from sentinel_market.cli.common import CommandContext
+from sentinel_market.cli.pool import find_newest_job
 from sentinel_market.cli.prompts import confirm, ensure_identity
 from sentinel_market.cli.run_flags import RunFlags
 from sentinel_market.cli.tuning import open_terminal, plan_json, result_json
+from sentinel_market.engine.config.fields import get_options
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.submitter.client import Client
+from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
-from sentinel_market.submitter.tune import train_on_network
-from sentinel_market.train.tune import choose_folder, evaluate, lacks_optimizer_state, require_outputs
+from sentinel_market.submitter.successor import OTHER_MONEY
+from sentinel_market.submitter.tune import post_and_follow, train_on_network
+from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, lacks_optimizer_state, require_outputs
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 
 
 def unlocked_client(context: CommandContext, key: str) -> Client:
@@ -43,6 +53,50 @@ def continue_from(context: CommandContext, earlier: EarlierJob, changes: Mapping
         _confirm_and_post(context, client, client.quote_continuation(earlier, dry_run=run.plan_only, **changes), run)
 
 
+def continue_pool(
+    context: CommandContext,
+    number: int,
+    changes: Mapping[str, Any],
+    *,
+    after: int,
+    best: bool,
+    approval: str,
+    run: RunFlags,
+) -> None:
+    """Plan the successor of a pool's job, ask, post it, and follow it to its result."""
+    given = {name: value for name, value in changes.items() if value is not None}
+    for name in given:
+        if name not in ("learning_rate", "verifiers", "stake"):
+            flag = "--data" if name == "data" else get_options(Options)[name].flag
+            raise ConfigError(f"{flag} cannot change in the run that pool {number} pays for; {OTHER_MONEY}")
+    require_outputs(run.out, run.report_to)
+    terminal = open_terminal(context)
+    with unlocked_client(context, run.key) as client:
+        pool = client.pool(number)
+        plan = pool.plan_successor(after=after, best=best, approval=approval, **given)
+        folder = expand_path(run.out) if run.out else find_unused_folder(Path(plan.spec.name))
+        require_empty_folder(folder)
+        terminal.print_paragraph(f"{plan} The result goes to {folder}")
+        if run.plan_only or not (run.yes or plan.posted or confirm("Start?", otherwise="nothing was started")):
+            facts = {"steps": plan.terms.steps, "budget": str(plan.budget), "verifiers": plan.terms.verifiers}
+            facts |= {"started": False, "warnings": plan.warnings, "spec": plan.spec}
+            context.print_result(facts, "Nothing was started and nothing was paid.")
+            return
+        job, cost = post_and_follow(
+            client,
+            partial(pool.post_successor, plan, wait=False),
+            folder,
+            spec=plan.spec,
+            pool=pool,
+            terminal=terminal,
+            merge=run.merge,
+            report_to=run.report_to,
+        )
+    result = TuneResult(folder=folder, record=read_record(folder))
+    terminal.show_result(folder, result.record)
+    _print_json_result(context, result, job.number, cost=cost)
+
+
 def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool, download: bool) -> EarlierJob:
     """Return the checkpoint of a job that is named by its number or by its result folder.
 
@@ -60,7 +114,7 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool, 
     with unlocked_client(context, key) as client:
         if not job.isdecimal():
             return client.read_checkpoint(job, best=best)
-        handle = client.job(int(job))
+        handle = client.job(find_newest_job(context, int(job), trained=True))
         for warning in handle.history().describe_unaudited():
             open_terminal(context).print_paragraph(warning)
         return handle.fetch_checkpoint(download=download)
@@ -84,9 +138,13 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         resume_flags=run.format_for_resume(quote.request.options, folder),
     )
     result = evaluate(quote, folder, terminal, start_blobs=job.download_start())
+    _print_json_result(context, result, job.number, cost=cost)
+
+
+def _print_json_result(context: CommandContext, result: TuneResult, job: int, *, cost: Cost | None) -> None:
     if context.as_json:
         cost_json = None if cost is None else cost.to_json()
-        context.print_result(result_json(result) | {"job": job.number, "cost": cost_json}, "")
+        context.print_result(result_json(result) | {"job": job, "cost": cost_json}, "")
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:

@@ -80,7 +80,7 @@ worker_options = combine_options(
     click.option(
         "--max-stake", metavar="AMOUNT", help="Maximum stake to reserve for one slot. Default: all free stake."
     ),
-    click.option("--job", type=click.IntRange(min=1), help="Work only for the job with this number."),
+    click.option("--job", type=click.IntRange(min=1), help="Work only for this job and its successors."),
     click.option("--slot", type=click.IntRange(min=0), help="Claim only this slot."),
 )
 """The options that only workers have."""

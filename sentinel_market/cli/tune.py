@@ -68,17 +68,35 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
 )
 @click.argument("job")
 @add_run_flags
-@click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the best validation result.")
+@click.option("--best", is_flag=True, help="Resume a directory or a pool from its best validation result.")
 @click.option("--data", multiple=True, help="Other data to train on, or in GRPO a copy of the same. May be repeated.")
-def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], **flags: Any) -> None:
+@click.option("--approval", default="", metavar="HEX", help="For a pool, the signature of `sentinel network approve`.")
+def continue_job(
+    context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], approval: str, **flags: Any
+) -> None:
     """Resume training from the last checkpoint of JOB, which is a result folder or a job number.
 
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.
     A job that is damaged, or whose steps were mostly not released, resumes from its best checkpoint.
+
+    If a pool's job has ended early, its organizer continues it with the pool's remaining money, and may only lower
+    --learning-rate. --verifier and --stake need an --approval. With --budget or --crowdfund, that money is not used.
     """
     run, _, changes = _parse(context, flags)
     changes["data"] = data or None
+    has_other_money = changes.get("budget") or changes.get("crowdfund")
+    if job.isdecimal() and not (run.local or has_other_money):
+        from sentinel_market.network.chain.submitter import get_job
+
+        pool = context.reader.pools.find_pool(get_job(context.reader, int(job)))
+        if pool:
+            from sentinel_market.cli.posting import continue_pool
+
+            continue_pool(context, pool.number, changes, after=int(job), best=best, approval=approval, run=run)
+            return
+    if approval:
+        raise ConfigError("--approval is only for a job that continues with its pool's money; remove it")
     if best and job.isdecimal():
         raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
     context.print_note("Reading the checkpoint and the data ...")

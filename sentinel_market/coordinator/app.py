@@ -25,6 +25,7 @@ from sentinel_market.coordinator.api.openapi import build_schema, errors
 from sentinel_market.coordinator.gateway.gateway import Gateway
 from sentinel_market.coordinator.gateway.middleware import GatewayMiddleware
 from sentinel_market.coordinator.page import routes as page
+from sentinel_market.coordinator.services.continuation import run_copies
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.retention import run_retention
 from sentinel_market.coordinator.storage.limits import StorageLimitError
@@ -73,6 +74,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
     async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         tasks = [
             asyncio.create_task(run_retention(coordinator)),
+            asyncio.create_task(run_copies(coordinator)),
             asyncio.create_task(coordinator.follow_other_coordinators()),
             asyncio.create_task(coordinator.chain.watcher.run(on_chain_change)),
             asyncio.create_task(coordinator.indexer.run(coordinator.chain.block_seconds)),

@@ -58,11 +58,14 @@ def build_wheel(root: Path = _ROOT) -> Wheel:
     return Wheel(release, content)
 
 
-def require_chart_library(root: Path = _ROOT) -> None:
-    """Raise ConfigError if this installation was made from a clone in which `make` has not fetched uPlot."""
-    file = root / "sentinel_market" / "coordinator" / "static" / "vendor" / "uPlot.iife.min.js"
-    if not file.exists():
-        raise ConfigError(f"the web page needs {file}; run `make wheel` in your clone, and install the program again")
+def require_page_libraries(root: Path = _ROOT) -> None:
+    """Raise ConfigError if this installation was made from a clone in which `make` has not fetched uPlot and ethers."""
+    for name in ("uPlot.iife.min.js", "ethers.min.js"):
+        file = root / "sentinel_market" / "coordinator" / "static" / "vendor" / name
+        if not file.exists():
+            raise ConfigError(
+                f"the web page needs {file}; run `make wheel` in your clone, and install the program again"
+            )
 
 
 def _read_sources(root: Path, data_patterns: Mapping[str, list[str]]) -> dict[str, bytes]:

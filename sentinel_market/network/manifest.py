@@ -32,6 +32,8 @@ MAX_FILE_BYTES: Final = 64 * 1024
 SYMBOL_PATTERN: Final = r"^[A-Za-z0-9.$_-]{1,16}$"
 STORE_URL_PATTERN: Final = r"^https?://[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*(:[1-9][0-9]{0,4})?$"
 DIGEST_DIGITS: Final = 32
+TEST_CHAIN_IDS: Final = range(7 * 10**9, 8 * 10**9)
+"""`sentinel network up` gives its own test chain one of these ids."""
 
 
 def _require_all_contracts(contracts: dict[str, str]) -> dict[str, str]:

@@ -29,6 +29,7 @@ from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.completions import Completions, LiveEpisodes
+from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates.memory import RESIDENT
@@ -123,6 +124,9 @@ class RemoteStage(Stage):
         return gradient
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:
+        if len(self.process.rank_devices) > 1:  # No rank has the whole gradient of the adapters.
+            gradient = self.accumulated_gradient()
+            return sum(count_distinct_rows(spec.view(gradient)) for spec in self.specs if spec.is_dense_matrix)
         [num_rows] = self.process.call(rank.count_gradient_rows, self.key, config)
         return num_rows
 

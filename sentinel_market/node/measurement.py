@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from contextlib import AbstractContextManager, suppress
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 import torch
@@ -31,6 +31,7 @@ from sentinel_market.estimates.speed import (
 )
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.network.transport.http import ConnectionFailedError
 from sentinel_market.node.job_process import list_classes, native_class
 from sentinel_market.node.kept_states import KeptStates
 from sentinel_market.node.participant import Participant
@@ -212,5 +213,12 @@ def _measure_uplink(coordinator: CoordinatorClient) -> int:
     """Return the upload speed in bit/s. A small upload first finds the size that takes about two seconds."""
     small_seconds = time_fastest_run(lambda: coordinator.send_speed_test(_SMALL_UPLOAD_BYTES), 1)
     size = min(MAX_SPEED_TEST_BYTES, int(_SMALL_UPLOAD_BYTES * max(1, _UPLOAD_SECONDS / small_seconds)))
-    seconds = time_fastest_run(lambda: coordinator.send_speed_test(size), 1)
-    return max(_MIN_UPLINK, round(8 * size / seconds))
+    while True:
+        try:
+            seconds = time_fastest_run(partial(coordinator.send_speed_test, size), 1)
+        except ConnectionFailedError:
+            if size <= _SMALL_UPLOAD_BYTES:
+                raise
+            size //= 2  # A link that cuts long connections can still work, because blobs are sent in parts.
+        else:
+            return max(_MIN_UPLINK, round(8 * size / seconds))

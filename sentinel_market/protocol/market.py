@@ -178,6 +178,12 @@ class Terms:
         return self.replicas > 1
 
     @property
+    def slot_pay(self) -> int:
+        """The pay of one slot for an equal share of the steps, in base units. It is the market's cap on the stake."""
+        slot_steps = (self.steps + self.replicas - 1) // self.replicas
+        return self.price * slot_steps
+
+    @property
     def round_kind(self) -> type[RoundKind]:
         """The constants of `JobSpec.round_kind` that are known without the job file.
 
@@ -405,31 +411,36 @@ class Domain:
 
     def record_digest(self, record: RoundRecord) -> str:
         """Return the EIP-712 digest that the verifiers sign. It equals `Market.recordDigest`."""
-        return self._hash_typed_data("Sentinel Market", self.market, types=_RECORD_TYPES, message=record.to_struct())
+        message = record.to_struct()
+        return hash_typed_data("Sentinel Market", self.chain_id, self.market, types=_RECORD_TYPES, message=message)
 
     def settlement_digest(self, settlement: Settlement) -> str:
         """Return the EIP-712 digest that the verifiers sign to settle a sample."""
         message = settlement.to_struct()
-        return self._hash_typed_data("Sentinel Market", self.market, types=_SETTLEMENT_TYPES, message=message)
+        return hash_typed_data("Sentinel Market", self.chain_id, self.market, types=_SETTLEMENT_TYPES, message=message)
 
     def report_digest(self, report: Report) -> str:
         """Return the EIP-712 digest that the reporter and the countersigners sign. It equals `Court.reportDigest`."""
-        return self._hash_typed_data("Sentinel Court", self.court, types=_REPORT_TYPES, message=report.to_struct())
-
-    def _hash_typed_data(self, name: str, contract: str, *, types: dict[str, Any], message: dict[str, Any]) -> str:
-        from eth_account.messages import encode_typed_data  # The import takes half a second.
-
-        domain = {"name": name, "version": "1", "chainId": self.chain_id, "verifyingContract": contract}
-        encoded = encode_typed_data(domain, types, message)
-        return keccak256(b"\x19" + encoded.version + encoded.header + encoded.body).hex()
+        message = report.to_struct()
+        return hash_typed_data("Sentinel Court", self.chain_id, self.court, types=_REPORT_TYPES, message=message)
 
 
-def _struct_members(**types: str) -> list[dict[str, str]]:
+def hash_typed_data(name: str, chain_id: int, contract: str, *, types: dict[str, Any], message: dict[str, Any]) -> str:
+    """Return the EIP-712 digest of a message to the contract with this domain name and address."""
+    from eth_account.messages import encode_typed_data  # The import takes half a second.
+
+    domain = {"name": name, "version": "1", "chainId": chain_id, "verifyingContract": contract}
+    encoded = encode_typed_data(domain, types, message)
+    return keccak256(b"\x19" + encoded.version + encoded.header + encoded.body).hex()
+
+
+def struct_members(**types: str) -> list[dict[str, str]]:
+    """Return the EIP-712 description of a struct, given the Solidity type of each member."""
     return [{"name": name, "type": kind} for name, kind in types.items()]
 
 
 _RECORD_TYPES = {
-    "RoundRecord": _struct_members(
+    "RoundRecord": struct_members(
         job="bytes32",
         parent="bytes32",
         work="Work[]",
@@ -440,14 +451,14 @@ _RECORD_TYPES = {
         faulty="LeaseId[]",
         last="bool",
     ),
-    "Work": _struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
-    "LeaseId": _struct_members(slot="uint16", lease="uint32"),
+    "Work": struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
+    "LeaseId": struct_members(slot="uint16", lease="uint32"),
 }
 _SETTLEMENT_TYPES = {
-    "Settlement": _struct_members(job="bytes32", sample="uint32", worker="address", steps="uint48", outcome="uint8"),
+    "Settlement": struct_members(job="bytes32", sample="uint32", worker="address", steps="uint48", outcome="uint8"),
 }
 _REPORT_TYPES = {
-    "Report": _struct_members(
+    "Report": struct_members(
         job="bytes32",
         accused="LeaseId",
         key="address",

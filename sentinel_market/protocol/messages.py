@@ -4,7 +4,7 @@ Messages hold no tensors, only the digests of their blobs.
 
     workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
     verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, SettlementMessage, FindingMessage,
-                       ReportMessage, ValidationLossMessage
+                       ReportMessage, ValidationLossMessage, GenerationMessage
     both send:         QuestionMessage, to which the submitter responds with an AnswerMessage
     any other admitted verifier answers a report with a RulingMessage
 
@@ -525,6 +525,25 @@ def find_agreed_points(reports: Iterable[tuple[str, ValidationLossMessage]], thr
     return [agreed[steps].to_point() for steps in sorted(agreed)]
 
 
+GENERATION_PROMPTS: Final = ("The", "It was", "One day")
+"""The prompts are fixed, because their completions are public and the validation rows are not."""
+MAX_COMPLETION_LENGTH: Final = 300
+
+
+class GenerationMessage(_JobMessage):
+    """A verifier has completed `GENERATION_PROMPTS` with the checkpoint after `steps` steps of a pool's job.
+
+    The web page shows the completions. Nobody checks them, they may hold any character, and no decision uses them.
+    """
+
+    kind: Literal["generation"] = "generation"
+    steps: Uint32
+    completions: Annotated[
+        tuple[Annotated[str, Field(max_length=MAX_COMPLETION_LENGTH)], ...],
+        Field(min_length=len(GENERATION_PROMPTS), max_length=len(GENERATION_PROMPTS), fail_fast=True),
+    ]
+
+
 class ReportMessage(_JobMessage):
     """One of the job's verifiers reports a violation. `signature` signs the report's EIP-712 digest, for the court."""
 
@@ -579,6 +598,7 @@ Message = (
     | SettlementMessage
     | FindingMessage
     | ValidationLossMessage
+    | GenerationMessage
     | ReportMessage
     | RulingMessage
 )
@@ -595,6 +615,8 @@ NEWCOMERS_TOPIC: Final = "newcomers"
 """The topic of qualifying steps."""
 CASES_TOPIC: Final = "cases"
 """The topic of reports and rulings."""
+GENERATIONS_TOPIC: Final = "generations"
+"""The topic of generated texts, which only the web page needs."""
 EMPTY_TOPIC: Final = "none"
 """No message has this topic."""
 
@@ -622,6 +644,8 @@ def find_topic(message: Message, num_stages: int) -> str:
         return NEWCOMERS_TOPIC
     if isinstance(message, AuditMessage):
         return PROOFS_TOPIC
+    if isinstance(message, GenerationMessage):
+        return GENERATIONS_TOPIC
     return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
 
 

@@ -22,7 +22,7 @@ from sentinel_market.protocol.status import Awaited, SeenStatus, State
 from sentinel_market.utils.text import format_count, short_address
 
 CONTACT_PERIODS_TO_LEAVE: Final = 3
-"""The part of `patience_seconds` that does not depend on the job, in contact periods."""
+"""The part of `verifier_timeout_seconds` that does not depend on the job, in contact periods."""
 MAX_IDLE_RECORDS: Final = 4
 """This many records in a row without a step still count as progress. Replacing a worker takes two."""
 MAX_RECORD_TIMES: Final = 50
@@ -171,7 +171,9 @@ def describe_wait(
     is_staffed = min(workers_by_stage(job)) >= min_replicas
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
-        return _describe_absence(job, verifiers, serving, patience=patience_seconds(round_seconds, contact_seconds))
+        return _describe_absence(
+            job, verifiers, serving, patience=verifier_timeout_seconds(round_seconds, contact_seconds)
+        )
     if awaits_submitter(job, statuses, contact_seconds):
         return (
             f"Waiting for the submitter's data or rewards. Keep `sentinel job watch {job.number}` running on the "
@@ -238,7 +240,7 @@ def verifier_silence(job: Job, statuses: Iterable[SeenStatus]) -> int:
     return sorted(ages)[job.terms.threshold - 1]
 
 
-def patience_seconds(round_seconds: int, contact_seconds: int) -> int:
+def verifier_timeout_seconds(round_seconds: int, contact_seconds: int) -> int:
     """Return the `verifier_silence` after which workers leave: time to finish their update, and one more round."""
     return 2 * round_seconds + CONTACT_PERIODS_TO_LEAVE * contact_seconds
 

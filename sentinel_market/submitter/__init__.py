@@ -6,7 +6,8 @@
 4. `JobHandle.result` downloads the model (`pull`, `download`), and adds a `receipt` that `verify` checks.
 
 With the option `crowdfund`, `Client.open_pool` comes before `post`. It returns a `PoolHandle`, with which backers pay
-(`backing`, `tokenizer`). A client and its handles share one `connection`.
+(`backing`, `tokenizer`), and with which the organizer continues an interrupted run (`successor`, `approval`).
+A client and its handles share one `connection`.
 
 The classes below are imported on first use, because commands that only read a job need no torch.
 """
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from sentinel_market.submitter.pool_handle import PoolHandle
     from sentinel_market.submitter.progress import JobProgress
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
+    from sentinel_market.submitter.successor import SuccessorPlan
 
 __all__ = [
     "Books",
@@ -38,6 +40,7 @@ __all__ = [
     "PoolHandle",
     "PoolReview",
     "Quote",
+    "SuccessorPlan",
 ]
 
 _MODULES = {
@@ -53,6 +56,7 @@ _MODULES = {
     "PoolHandle": "pool_handle",
     "PoolReview": "backing",
     "Quote": "quoting.quote",
+    "SuccessorPlan": "successor",
 }
 
 

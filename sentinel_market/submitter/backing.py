@@ -9,9 +9,14 @@ from typing import Final
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.protocol.costs.review import HIGH_RATIO, PriceComparison, compare_prices, pool_needs_judges
+from sentinel_market.protocol.costs.review import (
+    PriceComparison,
+    compare_prices,
+    list_price_warnings,
+    pool_needs_judges,
+)
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Proposal
+from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Proposal, describe_architecture
 from sentinel_market.submitter.books import acceptance_fees, describe_pool
 from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
@@ -40,14 +45,7 @@ class PoolReview:
     @property
     def warnings(self) -> list[str]:
         """A sentence for each price that is far above the network's."""
-        if not self.prices:
-            return ["No verifier is online, so the prices cannot be compared with the network's."]
-        return [
-            f"The budget for the {price.name} is over {HIGH_RATIO} times the network's price. "
-            "The job either pays mostly for waiting, or overpays machines that may be the organizer's."
-            for price in self.prices
-            if price.is_high
-        ]
+        return list_price_warnings(self.prices)
 
     def __str__(self) -> str:
         pool = self.pool
@@ -65,18 +63,20 @@ class PoolReview:
         if spec.start.checkpoint:
             start = "an earlier checkpoint"
         facts = [
-            f"It trains {shorten(model.name, 60)!r} ({model.num_layers} layers of width {model.dim}, method "
+            f"It trains {shorten(model.name, 60)!r} ({describe_architecture(model)}, method "
             f"{model.method}) from {start}, with {training.optimizer}, for {training.steps:,} steps of "
             f"{format_count(spec.step_size, 'sequence')} of up to {model.seq_len:,} tokens. It takes up to "
             f"{format_count(pool.terms.replicas, 'replica')} and {format_duration(pool.terms.deadline)}. "
             f"Verifiers: {', '.join(pool.terms.verifiers)}.",
             describe_pool(pool),
         ]
+        if not pool.accepted_jobs:
+            facts.insert(1, "The model's sizes are the organizer's word until the verifiers accept the job.")
         table = [f"{'':14}{'this job':>16}{'the network':>16}"]
         for price in self.prices:
             table.append(f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}")
         notes = [
-            "The network's prices count only the computation, and an honest swarm costs two or three times that. "
+            "The network's prices count the computation and the usual waits. Slower machines cost more. "
             f"Once the job is accepted, start fees of {show_amount(acceptance_fees(pool.terms))} are never refunded.",
             *BACKER_LIMITS,
             *(f"WARNING: {warning}" for warning in self.warnings),
@@ -94,7 +94,10 @@ class PoolReview:
         """
         pool = self.pool
         if pool.state != "funding":
-            raise ConfigError(f"pool {pool.number} takes no more pledges. {describe_pool(pool).rstrip('.')}")
+            reason = "has closed" if pool.missing else "is full"
+            raise ConfigError(
+                f"pool {pool.number} {reason}, so nothing was pledged; `sentinel job list --pools` shows the others"
+            )
         if self.spec.version != PROTOCOL_VERSION:
             raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
         if pool_needs_judges(self.spec) and not self.can_slash:
@@ -128,13 +131,14 @@ def close_if_stalled(sender: ChainClient, pool: Pool) -> str:
     Raises:
         TransactionRejectedError: The stored step count is under three days old.
     """
-    if pool.job and not pool.job.is_closed:
+    if pool.last_posted and not pool.last_posted.is_closed:
         sender.pools.check_stall(pool.number)
         pool = sender.pools.get_pool(pool.number)
-    if pool.job is None or pool.job.is_closed:
+    job = pool.last_posted
+    if job is None or job.is_closed:
         return describe_pool(pool)
     return (
-        f"Only its organizer can close job {pool.job.number} at will. Its {pool.job.recorded_steps:,} steps are noted. "
+        f"Only its organizer can close job {job.number} at will. Its {job.recorded_steps:,} steps are noted. "
         f"Run this again after {format_chain_time(pool.noted_at + STALL_SECONDS)}, which closes the job if it has "
         "gained under a thousandth of its steps."
     )

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.pool import Pool
+from sentinel_market.protocol.pool import MAX_JOBS, Pool
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration
 
 
 @dataclass(frozen=True, kw_only=True)
 class Books:
-    """Where a job's budget is, in base units. Print it to read the workers' pay.
+    """Where the budget of a job or a pool is, in base units. Print it to read the workers' pay.
 
     Attributes:
         budget: The submitter's payment. It is exactly the sum of the other amounts, without `returned`.
@@ -75,6 +77,32 @@ def read_books(job: Job, fee_bps: int) -> Books:
     )
 
 
+def sum_books(jobs: Sequence[Books], *, refunded: int = 0) -> Books:
+    """Return the books of a pool's run from those of its jobs, oldest first.
+
+    The first budget is the pledges. A job's refund stays in the pool and pays for the next job, so it counts as
+    unspent. `refunded` is what the backers have taken.
+    """
+    spent = {}
+    for name in ("released", "held", "frozen", "burnt", "verifiers", "fees"):
+        spent[name] = sum(getattr(books, name) for books in jobs)
+    returned = sum(books.returned for books in jobs)
+    used = sum(spent.values()) + refunded
+    budget = max(jobs[0].budget, used)  # Anybody can send more money to a pool's account.
+    return Books(budget=budget, **spent, returned=returned, refunded=refunded, unspent=budget - used)
+
+
+def find_current_job(pool: Pool) -> Job | None:
+    """Return a pool's running job, or else its last accepted job."""
+    return pool.last_posted if pool.state == "running" else pool.last_accepted
+
+
+def describe_jobs(numbers: Sequence[int]) -> str:
+    """Return words such as "job 3" or "jobs 3, 5 and 8"."""
+    *earlier, last = map(str, numbers)
+    return f"jobs {', '.join(earlier)} and {last}" if earlier else f"job {last}"
+
+
 def acceptance_fees(terms: Terms) -> int:
     """Return the start fees, which the acceptance pays and which are not refunded."""
     return terms.start_fee * len(terms.verifiers)
@@ -85,7 +113,7 @@ def describe_refund(job: Job) -> str:
     if job.refunded:
         return f"Job {job.number} is over, and the rest of its budget has returned."
     if job.has_ended and job.undecided_pay:
-        again = _describe_later_refund(job, f"`sentinel job close {job.number}`")
+        again = _describe_later_refund(job.undecided_pay, f"`sentinel job close {job.number}`")
         return f"Job {job.number} is over, and {show_amount(job.refund)} of its budget has returned. {again}"
     if job.has_ended:
         when = "now"
@@ -100,7 +128,7 @@ def describe_refund(job: Job) -> str:
 def describe_pool(pool: Pool) -> str:
     """Describe the state of a pool, and what its backers can do now."""
     name = f"Pool {pool.number}"
-    job = pool.job
+    job = find_current_job(pool)
     refund = f"`sentinel job refund {pool.number}`"
     if pool.state == "funding":
         return (
@@ -114,15 +142,30 @@ def describe_pool(pool: Pool) -> str:
         )
     if job is None or pool.state == "expired":
         return f"{name} has closed without a job, and {refund} returns each pledge."
+    shares = f"{refund} returns each backer's share of the rest"
+    if pool.state == "interrupted":
+        until = format_chain_time(pool.continuing_ends_at)
+        if not job.is_settled:
+            until = f"three days after its last settlement, and {until} at the latest"
+        return (
+            f"Job {job.number} of pool {pool.number} has ended early. Its organizer can run "
+            f"`sentinel job continue {job.number}` until {until}. Otherwise {shares} from then on."
+        )
     if pool.state == "ended":
-        text = f"{name} has paid for job {job.number}, and {refund} returns each backer's share of the rest."
-        return f"{text} {_describe_later_refund(job, refund)}" if job.undecided_pay else text
-    when = f"in at most {format_duration(job.ends_at - job.time)}" if job.is_closed else "after the job"
-    return f"{name} pays for job {job.number}. {refund} returns each backer's share of the rest {when}."
+        text = f"{name} has paid for {describe_jobs([paid.number for paid in pool.accepted_jobs])}, and {shares}."
+        undecided_pay = sum(paid.undecided_pay for paid in pool.jobs)
+        return f"{text} {_describe_later_refund(undecided_pay, refund)}" if undecided_pay else text
+    if job.is_closed and len(pool.accepted_jobs) < MAX_JOBS:
+        return (
+            f"Job {job.number} of pool {pool.number} ends in at most {format_duration(job.ends_at - job.time)}. "
+            f"Its organizer can run `sentinel job continue {job.number}` until three days after its last settlement. "
+            f"Otherwise {shares} from then on."
+        )
+    return f"{name} pays for job {job.number}. {shares} after the run."
 
 
-def _describe_later_refund(job: Job, command: str) -> str:
+def _describe_later_refund(undecided_pay: int, command: str) -> str:
     return (
-        f"Pay of {show_amount(job.undecided_pay)} is still held or frozen. If a slash or the network's owner returns "
+        f"Pay of {show_amount(undecided_pay)} is still held or frozen. If a slash or the network's owner returns "
         f"some of it, run {command} again."
     )

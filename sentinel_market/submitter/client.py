@@ -29,7 +29,7 @@ from sentinel_market.submitter import transfers
 from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.connection import Connection
-from sentinel_market.submitter.job_handle import UNKNOWN_TEMPLATE, JobHandle
+from sentinel_market.submitter.job_handle import UNKNOWN_TEMPLATE, JobHandle, upload_job
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.pool_handle import PoolHandle
 from sentinel_market.submitter.pull import add_optimizer_state, make_lost_state_error
@@ -301,10 +301,17 @@ class Client:
         if quote.pool is None:
             raise ConfigError('this quote has no pool; quote again with the options crowdfund="14d" and title')
         pool = self.find_pool(quote)
-        if pool and pool.job and pool.state == "ended":
+        if pool and pool.last_accepted and pool.state == "ended":
             raise ConfigError(
                 f"pool {pool.number} has paid for an identical job: get its model with `sentinel job pull "
-                f"{pool.job.number} FOLDER`. To run it again, use another --name"
+                f"{pool.last_accepted.number} FOLDER`. To run it again, use another --name"
+            )
+        if pool and pool.last_accepted and pool.jobs[0].is_over:
+            # While a successor runs, the command for the first job follows that successor.
+            ended = pool.last_accepted if pool.state == "interrupted" else pool.jobs[0]
+            raise ConfigError(
+                f"job {ended.number} of pool {pool.number} has ended early; "
+                f"go on with `sentinel job continue {ended.number}`"
             )
         if pool:
             return self.pool(pool.number)
@@ -375,7 +382,7 @@ class Client:
         self._jobs[job.number] = handle
         if not job.is_accepted:
             blobs: list[Blob] = [quote.data, *self._store.read_tokenizer(spec), *start_blobs]
-            self._upload(job, blobs, spec, start_from=start_from)
+            upload_job(self._connection, job, blobs, spec=spec, start_from=start_from)
         if wait:
             handle.wait_for_acceptance()
         return handle
@@ -449,10 +456,10 @@ class Client:
         """Wait until a quote's pool is full, and return its job with the job file. The job is posted if need be."""
         pool = next(pool for pool in self.open_pool(quote).follow() if not pool.missing)
         spec, _ = self.chain.pools.read_proposal(pool)
-        if pool.job is None or pool.job.is_over:
+        if pool.last_posted is None or pool.last_posted.is_over:
             job_id = self._connection.sender.pools.post_job(pool.number)
         else:
-            job_id = pool.job.id
+            job_id = pool.last_posted.id
         return self.chain.market.get_job(job_id), spec
 
     def _close_earlier_job(self, quote: Quote) -> None:
@@ -482,22 +489,6 @@ class Client:
         terms = terms_to_post(quote.terms, job_file=spec.digest(), now=self.chain.head_time())
         job_id = self._connection.sender.market.post_job(terms, secrets.token_bytes(32))
         return self.chain.market.get_job(job_id)
-
-    def _upload(self, job: Job, blobs: list[Blob], spec: JobSpec, *, start_from: str) -> None:
-        """Upload a paid job's files. If the coordinator refuses them permanently, close the job for a refund."""
-        try:
-            transfers.upload_with_retries(
-                self.coordinator, job.id, blobs, job_file=spec.to_bytes(), start_from=start_from
-            )
-        except CoordinatorUnavailableError as error:
-            if transfers.is_final_refusal(error):
-                closed = self.job(job.number).close()
-                outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
-                raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}") from None
-            raise CoordinatorUnavailableError(
-                f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
-                f"the upload, or get a refund with `sentinel job close {job.number}`"
-            ) from None
 
 
 def _require_exact_quote(quote: Quote) -> None:

@@ -46,7 +46,7 @@ class Connection:
     def close(self) -> None:
         """Close the connections, and forget the decrypted key. The next use opens them again."""
         self._cleanup.close()
-        for cached_name in ("chain", "coordinator", "identity", "sender", "_key"):
+        for cached_name in ("chain", "coordinator", "identity", "sender", "key"):
             vars(self).pop(cached_name, None)
 
     @cached_property
@@ -58,7 +58,7 @@ class Connection:
     @cached_property
     def coordinator(self) -> CoordinatorClient:
         """A client of the coordinator. It signs its requests, so its first use unlocks the key."""
-        key = self.moved_folder.read_key() if self.moved_folder else self._key
+        key = self.moved_folder.read_key() if self.moved_folder else self.key
         return self._cleanup.enter_context(connect_coordinator(self.chain, key))
 
     @cached_property
@@ -76,11 +76,11 @@ class Connection:
     @cached_property
     def sender(self) -> ChainClient:
         """A client of the chain that signs and sends transactions with the cold key."""
-        sender = ChainClient.connect(self.chain.network, key=self._key, journal_dir=self.settings.journal_dir)
+        sender = ChainClient.connect(self.chain.network, key=self.key, journal_dir=self.settings.journal_dir)
         return self._cleanup.enter_context(closing(sender))
 
     @cached_property
-    def _key(self) -> SigningKey:
+    def key(self) -> SigningKey:
         """The decrypted cold key of the paying account. The first use may ask for the password."""
         name = self.identity.name
         password = self.settings.password.read()

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.protocol.costs.fees import record_cost, samples_cost
+from sentinel_market.protocol.market import Job, RoundRecord
+from sentinel_market.submitter.books import read_books
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 
@@ -41,11 +46,17 @@ class Cost:
 
 
 def read_cost(history: JobHistory) -> Cost:
-    """Return what the chain has paid so far, from a refreshed history."""
-    job = history.job
-    books = history.books
+    """Return what the chain has paid so far, from a refreshed history. A successor includes its predecessors."""
+    amounts = Counter(vars(_read_job_cost(history, history.job, history.records)))
+    for job in list_predecessors(history.chain, history.job):
+        amounts.update(vars(_read_job_cost(history, job, history.chain.market.list_records(job))))
+    return Cost(**amounts)
+
+
+def _read_job_cost(history: JobHistory, job: Job, records: Sequence[RoundRecord]) -> Cost:
+    books = read_books(job, history.chain.deployment.coordinator_fee_bps)
     gas = samples_cost(job.payroll.num_samples, len(job.terms.verifiers), history.chain.network.gas_price)
-    for record in history.records:
+    for record in records:
         gas += record_cost(
             history.spec,
             len(job.terms.verifiers),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
@@ -21,6 +21,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.answering_folder import AnsweringFolder
+from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.download import download_checkpoint
@@ -249,7 +250,7 @@ class JobHandle:
         return read_curves(history.spec, history.metrics, history.validation)
 
     def cost(self) -> Cost:
-        """Return what the chain has paid for the job so far, split into workers, verifiers, gas and fees."""
+        """Return what the chain has paid so far for the job and its predecessors in a pool, split by purpose."""
         return read_cost(self.history())
 
     def fetch_checkpoint(self, *, download: bool = False) -> EarlierJob:
@@ -419,6 +420,11 @@ class JobHandle:
             except (RecoverableError, UserError) as error:  # The model matters more than the refund, which can wait.
                 log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
                 is_refunded = False
+        if job.recorded_steps < job.terms.steps:
+            with suppress(RecoverableError):  # The cause of the early end matters more.
+                pool = self._connection.chain.pools.find_pool(job)
+                if pool:
+                    log.warning(describe_pool(pool))
         raise_if_failed(self._connection.chain, job, self._history, statuses=statuses, is_refunded=is_refunded)
 
     def _read_spec(self, job: Job) -> JobSpec | None:
@@ -427,6 +433,23 @@ class JobHandle:
 
     def _read_source(self, history: JobHistory) -> RunSources:
         return self._store.read_source(history.spec.train_spec) or fetch_sources(history, self._store.folder)
+
+
+def upload_job(connection: Connection, job: Job, blobs: Sequence[Blob], *, spec: JobSpec, start_from: str) -> None:
+    """Upload a paid job's files. If the coordinator refuses them permanently, close the job for a refund."""
+    try:
+        transfers.upload_with_retries(
+            connection.coordinator, job.id, blobs, job_file=spec.to_bytes(), start_from=start_from
+        )
+    except CoordinatorUnavailableError as error:
+        if transfers.is_final_refusal(error):
+            closed = JobHandle(connection, job.number).close()
+            outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
+            raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}") from None
+        raise CoordinatorUnavailableError(
+            f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
+            f"the upload, or get a refund with `sentinel job close {job.number}`"
+        ) from None
 
 
 def raise_if_failed(
@@ -468,6 +491,7 @@ def raise_if_failed(
             "`sentinel job continue`, and keep that command running"
         )
     if job.closes_for_lack_of_workers:
-        raise FatalError(f"{ended}, because it had no worker for a day; offer more with --price")
+        advice = "" if chain.pools.find_pool(job) else "; offer more with --price"  # A pool's prices are fixed.
+        raise FatalError(f"{ended}, because it had no worker for a day{advice}")
     cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
     raise FatalError(f"{ended}, because it {cause}")

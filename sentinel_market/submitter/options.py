@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
@@ -12,7 +13,7 @@ from pydantic import BeforeValidator, Field
 from sentinel_market.engine.config.fields import option
 from sentinel_market.engine.config.spec import Steps
 from sentinel_market.protocol import job
-from sentinel_market.protocol.pool import MAX_TITLE_LENGTH
+from sentinel_market.protocol.pool import MAX_TITLE_LENGTH, MODEL_REPO_PATTERN
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError
 
@@ -194,6 +195,13 @@ class Options(TrainOptions):
         inherit="never",
         metavar="FILE",
     )
+    model_repo: str = option(
+        "",
+        "Hub repository to which you will push the model. The run's page links to it.",
+        group=_POOL,
+        inherit="never",
+        metavar="OWNER/NAME",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -230,9 +238,15 @@ class Options(TrainOptions):
 
     def _check_pool(self) -> None:
         if not self.crowdfund:
-            if self.title or self.about:
-                raise ConfigError("--title and --about describe an open run; add --crowdfund 14d, or remove them")
+            if self.title or self.about or self.model_repo:
+                raise ConfigError(
+                    "--title, --about and --model-repo describe an open run; add --crowdfund 14d, or remove them"
+                )
             return
+        if not re.fullmatch(MODEL_REPO_PATTERN, self.model_repo):
+            raise ConfigError(
+                f"--model-repo is {self.model_repo!r}; name a repository of the Hub, as in alice/my-model"
+            )
         if not self.title.strip():
             raise ConfigError('--crowdfund needs a title for its backers; add one, as in --title "An open code model"')
         if self.objective == "grpo":

@@ -6,25 +6,28 @@ import logging
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from safetensors import SafetensorError
 
 from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.engine.config.spec import ComputeClass
+from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.node.catch_up import BlobMissingError
 from sentinel_market.node.outbox import store_blob
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
+from sentinel_market.submitter.books import read_books, sum_books
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.download import CheckpointDownload
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import Receipt, list_signers, read_receipt
+from sentinel_market.submitter.receipt import Receipt, is_start, list_signers, read_receipt
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, has_optimizer_state, read_weights, write_blob
+from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.folder import (
     atomic_folder,
     prepare_base,
@@ -44,9 +47,17 @@ from sentinel_market.train.output.record import (
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.errors import ConfigError, SentinelError
 from sentinel_market.utils.mapped import Blob
-from sentinel_market.utils.text import format_duration
+from sentinel_market.utils.text import format_count, format_duration
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class _Past:
+    """A job's `Receipt.predecessors`, and their curves up to its start. Only a successor has any."""
+
+    receipts: tuple[Receipt, ...]
+    curves: dict[CurvePoint, float]
 
 
 def pull_result(
@@ -91,9 +102,10 @@ def pull_result(
         source = replace(source, saved_template=make_saved_template(tokenizer, []))
 
     download = CheckpointDownload(history, optimizer=optimizer)
+    past = _read_past(history)
     if earlier_number is None:
-        receipt = _make_receipt(history, number)
-        run = _make_run_record(history, receipt, source)
+        receipt = _make_receipt(history, number, past.receipts)
+        run = _make_run_record(history, receipt, source, past=past)
         run = run.model_copy(update={"merged": merge and run.model.is_lora})
         if record is None and history.verdict.distrusts_model:
             best = history.find_best_round()
@@ -101,7 +113,14 @@ def pull_result(
             run = run.model_copy(update={"continues_from_best": not is_best})
         with download:
             _write_with_best(
-                history, folder, run, receipt=receipt, download=download, base_folder=base_folder, rollouts=rollouts
+                history,
+                folder,
+                run,
+                receipt=receipt,
+                past=past,
+                download=download,
+                base_folder=base_folder,
+                rollouts=rollouts,
             )
     elif optimizer:
         for subfolder in filter(Path.exists, (folder / BEST_FOLDER, *_list_saved(history, folder, number).values())):
@@ -117,7 +136,9 @@ def pull_result(
             try:
                 with download:
                     blobs = download.fetch(saved)
-                    _write_subfolder(history, target, saved, blobs=blobs, source=source, base_folder=base_folder)
+                    _write_subfolder(
+                        history, target, saved, past=past, blobs=blobs, source=source, base_folder=base_folder
+                    )
             except (SentinelError, OSError, SafetensorError) as error:
                 log.warning("%s is left out (%s). `job pull --record %d` gets it.", target, error, saved)
     return read_record(folder)
@@ -200,6 +221,7 @@ def _write_with_best(
     run: RunRecord,
     *,
     receipt: Receipt,
+    past: _Past,
     download: CheckpointDownload,
     base_folder: Path,
     rollouts: Path | None,
@@ -218,13 +240,15 @@ def _write_with_best(
     with staging_folder(folder) as staging:
         if best and best_blobs:
             target = staging / BEST_FOLDER
-            _write_subfolder(history, target, best, blobs=best_blobs, source=run.source, base_folder=base_folder)
+            _write_subfolder(
+                history, target, best, past=past, blobs=best_blobs, source=run.source, base_folder=base_folder
+            )
             run = run.model_copy(update={"best_steps": history.records[best - 1].total_steps})
         for blob in blobs:
             write_blob(staging, blob)
         receipt.write(staging)
         copy_rollouts(rollouts, staging)
-        write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
+        write_result(staging, run, history.metrics_until(number), base_folder=base_folder, earlier_curves=past.curves)
 
 
 def _record_number(history: JobHistory, record: int | None) -> int:
@@ -239,7 +263,33 @@ def _record_number(history: JobHistory, record: int | None) -> int:
     return record or records[-1]
 
 
-def _make_receipt(history: JobHistory, record: int) -> Receipt:
+def _read_past(history: JobHistory) -> _Past:
+    """Follow a successor's start back through the earlier jobs of its pool."""
+    receipts: list[Receipt] = []
+    curves: dict[CurvePoint, float] = {}
+    start = history.spec.start
+    for job in reversed(list_predecessors(history.chain, history.job)):
+        spec = history.coordinator.get_job_file(job)
+        if spec is None:
+            log.warning("The receipt and the curve begin after job %d, which the coordinator has deleted.", job.number)
+            break
+        earlier = JobHistory(history.chain, history.coordinator, job.id, spec)
+        earlier.refresh()
+        number = 1  # The acceptance stands for a job whose steps were all discarded.
+        for round_ in earlier.rounds:
+            record = round_.record
+            if record.work and is_start(start, spec.checkpoint_after(record.cursors, record.checkpoint)):
+                number = round_.number
+        receipt = _make_receipt(earlier, number)
+        receipts.insert(0, receipt)
+        if receipt.steps:
+            validation = [point for point in earlier.validation if point.steps <= receipt.steps]
+            curves |= read_curves(spec, earlier.metrics_until(number), validation)
+            start = spec.start
+    return _Past(tuple(receipts), curves)
+
+
+def _make_receipt(history: JobHistory, record: int, predecessors: tuple[Receipt, ...] = ()) -> Receipt:
     """Return the receipt of the checkpoint in the record with this number."""
     records = tuple(history.records[:record])
     leases = [history.leases[worker] for worker in count_steps_by_lease(records)]
@@ -257,11 +307,12 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
         signers=list_signers(leases),
         unaudited=tuple(history.unaudited_until(record)),
         due_records=history.due_records,
+        predecessors=predecessors,
     )
     return receipt.with_proofs(proof for proof, _ in history.proofs)
 
 
-def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
+def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, *, past: _Past) -> RunRecord:
     """Return the trainer's record of a receipt's checkpoint, still without files."""
     metrics = history.metrics_until(len(receipt.records))
     steps = receipt.records[-1].total_steps
@@ -272,6 +323,10 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
     first = metrics.get(first_logged_step, {})
     last = metrics.get(steps - 1, {})
     failures = [history.describe_verdict()] if history.verdict.distrusts_model else []
+    provenance = _describe_provenance(history, receipt)
+    if past.receipts:
+        provenance |= _describe_run(history, receipt, past)
+    provenance["cost of the run" if past.receipts else "cost of the job"] = str(read_cost(history))
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
@@ -281,7 +336,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
         first_reward=first.get("reward"),
         last_reward=last.get("reward"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
-        provenance=_describe_provenance(history, receipt) | {"cost of the job": str(read_cost(history))},
+        provenance=provenance,
         warnings=(*failures, *receipt.warnings()),
     )
 
@@ -306,6 +361,33 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
             rows[f"funded by {pledge.backer}"] = f"{100 * pledge.amount / pool.target:.2f} %"
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
+    return rows
+
+
+def _describe_run(history: JobHistory, receipt: Receipt, past: _Past) -> dict[str, str]:
+    """Return the rows that make a successor's card describe the whole run, instead of its last job."""
+    spec = receipt.spec
+    receipts = (*past.receipts, receipt)
+    fee_bps = history.chain.deployment.coordinator_fee_bps
+    books = [read_books(job, fee_bps) for job in list_predecessors(history.chain, history.job)]
+    rates = [job.spec.training.learning_rate for job in receipts if job.steps]
+    rows = {
+        "job": ", ".join(str(job.job_number) for job in receipts),
+        "steps": f"{receipt.end.steps} of {spec.start.steps + spec.training.steps}",
+        "peak learning rate": str(max(rates, default=spec.training.learning_rate)),
+        "workers' pay": str(sum_books([*books, history.books])),
+    }
+    unit = "round" if spec.training.has_local_steps else "step"
+    for title, curve in ((f"loss in the first {unit}", "train/loss"), ("validation loss before", "eval/loss")):
+        points = [point for point in past.curves if point[0] == curve]
+        if points:
+            rows[title] = f"{past.curves[min(points)]:.4f}"
+    for job in receipts:
+        assert job.statement is not None
+        rows[f"job {job.job_number}"] = (
+            f"{format_count(job.steps, 'step')} of this model, at a learning rate of up to "
+            f"{job.spec.training.learning_rate:g}. It is {job.statement.verdict.describe()}."
+        )
     return rows
 
 
@@ -343,13 +425,22 @@ def _find_best_record(history: JobHistory, last: RunRecord) -> int | None:
 
 
 def _write_subfolder(
-    history: JobHistory, folder: Path, number: int, *, blobs: Sequence[Blob], source: RunSources, base_folder: Path
+    history: JobHistory,
+    folder: Path,
+    number: int,
+    *,
+    past: _Past,
+    blobs: Sequence[Blob],
+    source: RunSources,
+    base_folder: Path,
 ) -> None:
     """Write a record's checkpoint as a result of its own."""
-    receipt = _make_receipt(history, number)
-    run = _make_run_record(history, receipt, source)
+    receipt = _make_receipt(history, number, past.receipts)
+    run = _make_run_record(history, receipt, source, past=past)
     with atomic_folder(folder) as unfinished:
         for blob in blobs:
             write_blob(unfinished, blob)
         receipt.write(unfinished)
-        write_result(unfinished, run, history.metrics_until(number), base_folder=base_folder)
+        write_result(
+            unfinished, run, history.metrics_until(number), base_folder=base_folder, earlier_curves=past.curves
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,12 +15,14 @@ from sentinel_market.engine.config.spec import Digest, StartSection
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage
+from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.submitter.options import MAX_VERIFIERS
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
@@ -59,6 +62,8 @@ class Receipt(BaseModel):
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
         audits: The owed and the proven audits of each verifier. They follow from the other fields.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
+        predecessors: The receipts of the earlier jobs of its pool, oldest first. Each ends with its last record that
+            is in this model, or with its acceptance if the run has discarded all its steps.
     """
 
     # The receipts of 0.28 have more fields, for a kind of audit that is gone.
@@ -78,6 +83,12 @@ class Receipt(BaseModel):
     due_records: int
     audits: tuple[AuditTally, ...] = ()
     proofs: tuple[AuditMessage, ...] = ()
+    predecessors: Annotated[tuple[Receipt, ...], Field(max_length=MAX_JOBS - 1, exclude_if=operator.not_)] = ()
+
+    @property
+    def steps(self) -> int:
+        """The steps of this job that are in the model."""
+        return self.records[-1].total_steps
 
     @property
     def end(self) -> StartSection:
@@ -85,11 +96,13 @@ class Receipt(BaseModel):
         return self.spec.checkpoint_after(self.records[-1].cursors, self.records[-1].checkpoint)
 
     def steps_by_account(self) -> dict[str, int]:
-        """Return the recorded steps of each worker. In a pipeline, every stage counts each step."""
+        """Return the recorded steps of each worker in the run. In a pipeline, every stage counts each step."""
         paid = count_steps_by_lease(self.records)
         steps: Counter[str] = Counter()
         for signer in self.signers:
             steps[signer.account] += paid[signer.worker]
+        for earlier in self.predecessors:
+            steps.update(earlier.steps_by_account())
         return dict(steps)
 
     def warnings(self) -> tuple[str, ...]:
@@ -109,6 +122,9 @@ class Receipt(BaseModel):
                 f"Job {self.job_number} is not settled yet, so its last audits may still find false steps or damage. "
                 f"For its verdict, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
+        for earlier in self.predecessors:
+            if earlier.steps:
+                warnings += earlier.warnings()
         return tuple(warnings)
 
     def with_proofs(self, proofs: Iterable[AuditMessage]) -> Receipt:
@@ -147,6 +163,11 @@ class Receipt(BaseModel):
         (folder / RECEIPT_FILE).write_text(self.model_dump_json(indent=1) + "\n", encoding="utf-8")
 
 
+def is_start(start: StartSection, end: StartSection) -> bool:
+    """Return whether a job starts where another has ended. A successor may set the other fields anew."""
+    return (start.checkpoint, start.steps) == (end.checkpoint, end.steps)
+
+
 def read_receipt(folder: Path) -> Receipt | None:
     """Return the receipt of a result, or None if a local run wrote the result. Raises ConfigError, SpecError."""
     path = folder / RECEIPT_FILE
@@ -154,4 +175,8 @@ def read_receipt(folder: Path) -> Receipt | None:
         return None
     receipt = parse_result_file(path, Receipt)
     receipt.spec.checked()
+    for earlier in receipt.predecessors:
+        earlier.spec.checked()
+        if earlier.predecessors:
+            raise ConfigError(f"{path} is damaged (its earlier jobs are nested); get the folder again")
     return receipt

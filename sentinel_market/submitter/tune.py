@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
+from functools import partial
 from getpass import getpass
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from sentinel_market.network.identity import choose_submitter, creating_keys
 from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.retry import retry_outages
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.cost import Cost
@@ -90,8 +92,34 @@ def train_on_network(
             result is still written.
     """
     pool = _await_pledges(client, quote, terminal) if quote.pool else None
-    with closing(CurveReporter(report_to, quote.spec, run_name=folder.name)) as curves:
-        job = client.post(quote, wait=False)
+    return post_and_follow(
+        client,
+        partial(client.post, quote, wait=False),
+        folder,
+        spec=quote.spec,
+        pool=pool,
+        terminal=terminal,
+        merge=merge,
+        report_to=report_to,
+        resume_flags=resume_flags,
+    )
+
+
+def post_and_follow(
+    client: Client,
+    post: Callable[[], JobHandle],
+    folder: Path,
+    *,
+    spec: JobSpec,
+    pool: PoolHandle | None,
+    terminal: Terminal,
+    merge: bool,
+    report_to: Collection[str],
+    resume_flags: str = "",
+) -> tuple[JobHandle, Cost | None]:
+    """Do the work of `train_on_network`, for a quote or a successor. `post` is called once the trackers are open."""
+    with closing(CurveReporter(report_to, spec, run_name=folder.name)) as curves:
+        job = post()
         key = f"--key {client.identity.name}"
         pull_flags = f"--merge {key}" if merge else key
         pull = f"  get the model:  sentinel job pull {job.number} {shlex.quote(str(folder))} {pull_flags}"
@@ -99,7 +127,7 @@ def train_on_network(
             terminal.print(
                 f"Job {job.number} is posted. Watch it in a browser: {client.coordinator.url}/#/job/{job.number}"
             )
-            if quote.spec.training.sampling:
+            if spec.training.sampling:
                 terminal.print(f"To answer it from another machine, move {job.answering_folder()}")
             with ProgressPrinter(terminal) as printer:
                 for progress in job.follow():
@@ -112,7 +140,7 @@ def train_on_network(
             for paragraph in describe_optimizer_state(folder, job.number):
                 terminal.print_paragraph(paragraph)
         except KeyboardInterrupt:
-            if quote.spec.training.sampling:
+            if spec.training.sampling:
                 terminal.print(f"\nJob {job.number} trains only while you follow it.")
             else:
                 terminal.print(f"\nJob {job.number} keeps running in the background.")
@@ -132,7 +160,7 @@ def train_on_network(
             raise
         except SentinelError as error:
             terminal.print(f"\nIf job {job.number} has a checkpoint:\n{pull}")
-            if not isinstance(error, DivergedError):
+            if pool is None and not isinstance(error, DivergedError):  # `follow` has told how a pool goes on.
                 flags = f"{resume_flags} {key}".strip()
                 terminal.print(f"  resume it:      sentinel job continue {job.number} {flags}")
             raise
@@ -140,9 +168,9 @@ def train_on_network(
             with suppress(RecoverableError):
                 for sentence in client.describe_pending_refunds():
                     terminal.print_paragraph(sentence)
-                if pool:
-                    terminal.print_paragraph(describe_pool(pool.read()))
     try:
+        if pool:
+            terminal.print_paragraph(describe_pool(pool.read()))
         cost = job.cost()
     except RecoverableError:  # The model is saved, so an unknown cost is no reason to fail.
         return job, None
@@ -157,7 +185,7 @@ def _await_pledges(client: Client, quote: Quote, terminal: Terminal) -> PoolHand
     terminal.print(f"Pool {number} is open. Send backers to its page: {client.coordinator.url}/#/run/{number}")
     terminal.print_paragraph(
         "This command posts the job once the pool is full. If you stop it, run it again within a day after the pool "
-        "closes, or the pledges are returned."
+        "is full, or the pledges are returned."
     )
     pledged = None
     for pool in handle.follow():

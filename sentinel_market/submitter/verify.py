@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.protocol.verdict import judge_job
-from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
+from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, is_start, list_signers, read_receipt
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
@@ -22,6 +23,7 @@ from sentinel_market.utils.errors import (
     ChainUnavailableError,
     MalformedError,
 )
+from sentinel_market.utils.text import format_count
 
 _STATEMENT_VERSION: Final = 30
 """The first protocol version whose receipts have a `Statement`."""
@@ -66,12 +68,14 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         f"{matches} Nobody signs the tokenizer, the losses or the README.",
         f"The weights are those of record {len(receipt.records)} of job {receipt.job_number}, after {run.steps} steps.",
         *_describe_statement(receipt),
+        *_describe_predecessors(receipt),
     ]
     current = None
     unchecked_reason = "no network can be reached"
     try:
         if chain is not None:
             problems = differences_from_chain(receipt, chain)
+            problems += _compare_predecessors(receipt, chain)
             current = _read_statement(chain, receipt.job_id)
             unchecked_reason = ""
     except ChainMismatchError as error:
@@ -83,6 +87,8 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         sentences.append("For a stranger's folder, join its network first.")
     else:
         sentences.append("The chain confirms the job's settings, verifiers, workers and records.")
+        if receipt.predecessors:
+            sentences.append("It confirms the same for the earlier jobs, and that one pool has paid for them all.")
     if current and receipt.statement:
         if not receipt.statement.can_precede(current):
             problems.append("the job on the chain has other pay")
@@ -100,6 +106,24 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
         differences.append(f"{RECORD_FILE} has other settings than the job in {RECEIPT_FILE}")
     if run.end != receipt.end:
         differences.append(f"{RECORD_FILE} has another checkpoint than the last record in {RECEIPT_FILE}")
+    differences += _find_contradictions(receipt)
+    start = receipt.spec.start
+    for earlier in reversed(receipt.predecessors):
+        differences += [f"for job {earlier.job_number}, {problem}" for problem in _find_contradictions(earlier)]
+        if earlier.steps:
+            if not is_start(start, earlier.end):
+                differences.append(f"the run does not go on from the last record of job {earlier.job_number}")
+            start = earlier.spec.start
+    if run.has_best:
+        recorded = [receipt.spec.checkpoint_after(record.cursors, record.checkpoint) for record in receipt.records]
+        if read_record(folder / BEST_FOLDER).end not in recorded:
+            differences.append(f"{BEST_FOLDER} is not the checkpoint of any record")
+    return differences
+
+
+def _find_contradictions(receipt: Receipt) -> list[str]:
+    """Return one sentence for each part of one job's receipt that does not follow from its other parts."""
+    differences = []
     try:
         for round_ in receipt.rounds():
             if (round_.record.job, round_.record.parent) != (receipt.job_id, round_.plan.parent):
@@ -111,15 +135,11 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
         differences.append(f"{RECEIPT_FILE} is invalid: {error}")
     if receipt.statement:
         contradictions = receipt.statement.find_contradictions(receipt.spec)
-        if receipt.statement.recorded_steps < run.steps:
+        if receipt.statement.recorded_steps < receipt.steps:
             contradictions.append("the pay of fewer steps than the model has")
         differences += [f"{RECEIPT_FILE} states {contradiction}" for contradiction in contradictions]
     elif receipt.spec.version >= _STATEMENT_VERSION:
         differences.append(f"{RECEIPT_FILE} lacks the job's books and verdict")
-    if run.has_best:
-        recorded = [receipt.spec.checkpoint_after(record.cursors, record.checkpoint) for record in receipt.records]
-        if read_record(folder / BEST_FOLDER).end not in recorded:
-            differences.append(f"{BEST_FOLDER} is not the checkpoint of any record")
     return differences
 
 
@@ -144,6 +164,36 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     if list_signers(leases) != receipt.signers:
         differences.append("the job on the chain has other workers")
     return differences
+
+
+def _compare_predecessors(receipt: Receipt, chain: ChainClient) -> list[str]:
+    """Return one sentence for each difference between a receipt's earlier jobs and those of its pool on the chain."""
+    if not receipt.predecessors:
+        return []
+    jobs = list_predecessors(chain, chain.market.get_job(receipt.job_id))
+    actual = [(chain.domain, job.id, job.number) for job in jobs]
+    stated = [(earlier.domain, earlier.job_id, earlier.job_number) for earlier in receipt.predecessors]
+    if stated != actual[-len(stated) :]:  # The oldest jobs may have been deleted before the result was written.
+        return ["the job on the chain has other predecessors"]
+    differences = []
+    for earlier in receipt.predecessors:
+        problems = differences_from_chain(earlier, chain)
+        if earlier.statement and not earlier.statement.can_precede(_read_statement(chain, earlier.job_id)):
+            problems.append("the job on the chain has other pay")
+        differences += [f"for job {earlier.job_number}, {problem}" for problem in problems]
+    return differences
+
+
+def _describe_predecessors(receipt: Receipt) -> list[str]:
+    sentences = []
+    for earlier in receipt.predecessors:
+        steps = format_count(earlier.steps, "step") if earlier.steps else "none of the steps"
+        sentences.append(f"The model has {steps} of job {earlier.job_number}.")
+        sentences += _describe_statement(earlier)
+    num_unknown = receipt.spec.start.steps - sum(earlier.steps for earlier in receipt.predecessors)
+    if num_unknown:
+        sentences.append(f"NOT CHECKED: the first {format_count(num_unknown, 'step')}, which this receipt leaves out.")
+    return sentences
 
 
 def _read_statement(chain: ChainClient, job_id: str) -> Statement:

@@ -177,11 +177,11 @@ def ask_parent(*args: object) -> object:
     return _receive(_parent)
 
 
-def limit_memory() -> None:
-    """Limit a child's allocations to the memory that is free now. Do not use it with CUDA, which reserves more."""
+def limit_memory(max_bytes: int = sys.maxsize) -> None:
+    """Limit a child's further allocations to `max_bytes` and to the free memory. CUDA would reserve more."""
     if not psutil.LINUX:  # macOS does not enforce the limit.
         return
-    limit = psutil.Process().memory_info().data + free_memory()
+    limit = psutil.Process().memory_info().data + min(free_memory(), max_bytes)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     if hard_limit == resource.RLIM_INFINITY or limit < hard_limit:
         resource.setrlimit(resource.RLIMIT_DATA, (limit, hard_limit))

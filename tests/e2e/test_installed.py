@@ -114,7 +114,7 @@ def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:
         assert json.loads(download(join_line, "/manifest"))["temporary"]
         files = re.findall(r'"(/static/[^"]+)"', download(join_line, "/").decode())
         assert "/static/vendor/uPlot.iife.min.js" in files
-        for path in files:
+        for path in (*files, "/static/vendor/ethers.min.js", "/static/vendor/ethers.LICENSE"):
             assert download(join_line, path)
     assert not os.path.lexists(folder / "home" / "network.json")
     assert not list((folder / "home" / "network").iterdir())

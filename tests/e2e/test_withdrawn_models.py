@@ -18,6 +18,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.pay import read_pay
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.pool import CONTINUING_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from testbed.corpus import small_llama, standard_library
 from testbed.jobs_on_chain import make_terms
@@ -141,11 +142,10 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
     scene.wait_until(lambda: scene.job(job_id).is_settled)
     recorded = scene.job(job_id).recorded_steps * UNIT
     assert scene.read_pay(job_id, "cheat")["frozen"] == recorded > 0
-    first_refund = sum(backer.cold_chain.pools.refund(number) for backer in backers)
+    unspent, _ = scene.chain.pools.quote_successor(number, 1)
 
     scene.network.restart(JUDGE)
     scene.wait_until(lambda: scene.chain.court.list_slashes(scene.job(job_id)))
-    second_refund = sum(backer.cold_chain.pools.refund(number) for backer in backers)
 
     job = scene.job(job_id)
     (slash,) = scene.chain.court.list_slashes(job)
@@ -154,8 +154,10 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
     assert scene.chain.court.list_slashes(scene.job(decoy_job)) == []
     assert (pay["released"], pay["returned"], slash.amount) == (0, recorded, POOL_STAKE // 2)
     assert job.paid == job.recorded_steps * job.terms.verifier_price
-    assert first_refund + second_refund == target - job.spent(scene.chain.deployment.coordinator_fee_bps)
-    amounts = {"pool": target, **pay, "first refund": first_refund, "second": second_refund, "slash": slash.amount}
+    scene.net.advance_time(CONTINUING_SECONDS)
+    refunds = sum(backer.cold_chain.pools.refund(number) for backer in backers)
+    assert unspent + recorded <= refunds == target - job.spent(scene.chain.deployment.coordinator_fee_bps)
+    amounts = {"pool": target, **pay, "before the slash": unspent, "refunds": refunds, "slash": slash.amount}
     print({name: show_amount(amount) for name, amount in amounts.items()})  # noqa: T201
 
 

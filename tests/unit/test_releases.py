@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.check_release import find_problem
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Envelope, open_envelope
@@ -39,6 +40,14 @@ def test_the_pins_change_only_with_the_numerics_version() -> None:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["dependencies"]
     pins = {line for line in dependencies if line.startswith(("peft", "tokenizers", "torch", "transformers"))}
     assert pins == PINS.get(NUMERICS_VERSION), "raise NUMERICS_VERSION, and add its pins to PINS"
+
+
+def test_a_release_needs_its_own_tag_and_a_dated_changelog() -> None:
+    dated = "\n## 1.2.0 (2027-01-31)\n"
+    assert find_problem("v1.2.0", "1.2.0", dated) is None
+    assert "v1.3.0" in str(find_problem("v1.3.0", "1.2.0", dated))
+    assert "Unreleased" in str(find_problem("v1.2.0", "1.2.0", "\n## Unreleased\n" + dated))
+    assert find_problem("v1.2.0", "1.2.0", "\n## 1.2.0\n")
 
 
 @pytest.fixture(params=RELEASES)

@@ -29,6 +29,7 @@ from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.messages import Reason, ValidationLossMessage, encode_metric, to_micronats
 from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
+from verifier.checkpoints.generation import schedule_generation
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.rewards import RewardMeasurement
 from verifier.steps.context import JobContext
@@ -213,6 +214,7 @@ class ValidationEvaluator:
             source_losses=tuple(None if loss is None else to_micronats(loss) for loss in metrics.source_losses),
         )
         self._measured.append(message)
+        schedule_generation(self._session.participant, message.job, spec, weights=pending.weights, steps=pending.steps)
         return message
 
     def _measure(self, pending: _PendingEvaluation, batch: Batch) -> Tensor | None:

@@ -74,6 +74,11 @@ class Inspection:
     audit_seconds: float = 0.0
     start_seconds: float = 0.0
 
+    @property
+    def memory(self) -> Resources:
+        """The demand of a short task, which loads the model but takes no lasting share of the time."""
+        return replace(self.demand, time_share=0.0)
+
     def remaining_seconds(self, job: Job) -> float:
         """Return this verifier's remaining compute time for the job, up to the job's deadline."""
         seconds_left = max(0, job.terms.deadline - job.time)
@@ -88,8 +93,14 @@ def measure_capacity(machine: Machine | None) -> Resources:
     return Resources(host_bytes=machine.host_bytes, gpu_bytes=machine.gpu_bytes, time_share=1.0)
 
 
-def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy) -> Inspection:
+def inspect_job(
+    participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy, proposed: JobSpec | None = None
+) -> Inspection:
     """Check that this machine may and can serve a job. The files of an accepted job are not read again.
+
+    Args:
+        proposed: For a successor, its pool's first job file. That is inspected in its place, because a successor can
+            change neither the prices nor the stated lengths of its sequences.
 
     Raises:
         ConfigError, MalformedError: The reason to refuse the job. The subclass JobUnavailableError is temporary.
@@ -113,7 +124,7 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
                 implementation = replace(require_implementation(devices.name, stopping), compiled=False)
             entry = (spec.classes, devices.name, implementation)
             call_all([child], rank.enter_classes, *entry, timeout=START_SECONDS, stopping=stopping)
-        arguments = (spec, data, devices, policy.machine, model_policy)
+        arguments = (proposed or spec, data, devices, policy.machine, model_policy)
         try:
             [inspection] = call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)
             if not job.is_accepted and policy.machine is not None and _needs_judges(participant, job, spec):
@@ -121,7 +132,7 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
                 call_all([child], require_judges, *case, timeout=INSPECTION_SECONDS, stopping=stopping)
         except ProcessFailedError as error:
             raise ConfigError(f"its model or its data cannot be checked: {error}") from None
-    return inspection
+    return replace(inspection, spec=spec) if proposed else inspection
 
 
 def start_job_process(participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy) -> JobProcess:

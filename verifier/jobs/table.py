@@ -3,6 +3,7 @@
 | status | activity | cost |
 |---|---|---|
 | checking | `acceptance` inspects it, and may refuse it | a child process, briefly |
+| checking | for a pool, `pools` then tests its first weights, once there is room | a child process with the model |
 | accepted | it waits for the acceptance record, and then for a complete replica | a read of the chain in each poll |
 | queued | it waits for room, in the order of `capacity.queue_position` | the same |
 | preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
@@ -54,8 +55,9 @@ from verifier.jobs.acceptance import (
     require_room,
     start_job_process,
 )
-from verifier.jobs.capacity import Candidate, choose_jobs, has_threshold, is_staffed, queue_position
+from verifier.jobs.capacity import Candidate, Resources, choose_jobs, has_threshold, is_staffed, queue_position
 from verifier.jobs.loop import JobVerifier
+from verifier.jobs.pools import check_start, require_proposed_run
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
 from verifier.steps.context import JobContext
@@ -73,7 +75,7 @@ _MAX_DOUBLINGS: Final = 6
 """The pause before a failed task is retried doubles at most this often."""
 _MIN_SETTLING_PAUSE_SECONDS: Final = 600
 _TICK_SECONDS: Final = 0.1
-_Task = Literal["inspect", "vote", "verify"]
+_Task = Literal["inspect", "check_start", "vote", "verify"]
 
 
 @dataclass(kw_only=True)
@@ -83,6 +85,7 @@ class _Entry:
     Attributes:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
         statuses: The other participants' statuses. They are read only while jobs compete for room.
+        has_unchecked_start: Whether this is a pool's job whose first weights have not passed `check_start` yet.
         idle_record: The record after which the job was last found to have nothing to verify.
         can_resume: If the job is suspended, this tells whether its wait for the submitter is over.
         settle_at: The block time before which the job is not loaded again just for its samples.
@@ -95,6 +98,7 @@ class _Entry:
     statuses: tuple[SeenStatus, ...] = ()
     inspection: Inspection | None = None
     voter: IdleJobVoter | None = None
+    has_unchecked_start: bool = False
     idle_record: str | None = None
     can_resume: Callable[[Job], bool] | None = None
     task: _Task | None = None
@@ -111,6 +115,11 @@ class _Entry:
     def postpone_samples(self) -> None:
         """Delay the next attempt to settle. After the job's end, the delay doubles with each attempt."""
         self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
+
+    @property
+    def needs_start_check(self) -> bool:
+        """Whether the vote for the acceptance waits for `check_start`."""
+        return self.has_unchecked_start and not self.job.is_accepted
 
     @property
     def needs_settling(self) -> bool:
@@ -189,6 +198,8 @@ class JobTable:
                 self._entries.pop(job_id, None)
             else:
                 entry.retry_at = float("inf")  # Its task may still upload, but no further task starts.
+                if entry.task == "check_start":
+                    entry.stopping.set()
 
         competing = self._find_competing()
         if not self._capacity.holds([inspection.demand for _, inspection in competing]):
@@ -231,6 +242,7 @@ class JobTable:
                     self._end_task(entry, entry.outcome)
             self._start_inspections()
             self._start_votes()
+            self._check_next_start()  # It gets freed memory first, because an acceptance cannot wait in the queue.
             self._assign_capacity()
             if stopping.wait(_TICK_SECONDS):
                 return
@@ -250,9 +262,12 @@ class JobTable:
     def _inspect(self, entry: _Entry, backlog_seconds: float, participant: Participant) -> None:
         job, chain = entry.job, participant.chain
         spec = require_job_file(participant, job)
+        pool = None if job.is_accepted else chain.pools.find_pool(job)
+        # A successor cannot raise its pool's prices, so they are judged by the job file for which they were set.
+        proposed = spec if pool is None else require_proposed_run(participant, pool, spec)
         require_terms = partial(
             require_fair_terms,
-            spec,
+            proposed,
             job.terms,
             hourly_price=0 if self._policy.machine is None else self._policy.hourly_price,
             gas_price=chain.network.gas_price,
@@ -262,7 +277,7 @@ class JobTable:
             if self._availability.reason is not None:
                 raise ConfigError("this verifier is paused")
             require_terms(paid_seconds=0.0, start_seconds=0.0)  # This refuses many jobs without any work.
-        inspection = inspect_job(participant, job, spec, self._policy)
+        inspection = inspect_job(participant, job, spec, self._policy, proposed)
         if not job.is_accepted:
             require_terms(paid_seconds=inspection.paid_seconds, start_seconds=inspection.start_seconds)
         require_room(
@@ -271,16 +286,47 @@ class JobTable:
             backlog_seconds=0.0 if job.is_accepted else backlog_seconds,
             seconds_left=max(0, job.terms.deadline - job.time),
         )
-        log.info("Job %d: accepted %s.", job.number, spec.name)
+        if pool is None:
+            log.info("Job %d: accepted %s.", job.number, spec.name)
+        entry.has_unchecked_start = pool is not None
         entry.voter = IdleJobVoter(self._participant, job.id, spec)
         entry.inspection = inspection
+
+    def _check_next_start(self) -> None:
+        """Test the first weights of one pool's job at a time, in the memory that the running jobs leave free."""
+        if any(entry.task == "check_start" for entry in self._entries.values()):
+            return
+        now = self._clock.now()
+        for entry in sorted(self._entries.values(), key=lambda entry: self._refusals[entry.job.submitter]):
+            inspection = entry.inspection
+            if inspection is None or not entry.needs_start_check or not entry.is_ready(now):
+                continue
+            if self._capacity.holds([*self._list_running(), inspection.memory]):
+                self._start_task(entry, "check_start", partial(self._check_start, entry, inspection))
+                return
+            self._set_status(entry, "checking", "other jobs take the memory for the test of its first weights")
+
+    def _check_start(self, entry: _Entry, inspection: Inspection, participant: Participant) -> None:
+        check_start(entry.job, inspection.spec, self._policy, participant)
+        log.info("Job %d: accepted %s.", entry.job.number, inspection.spec.name)
+        entry.has_unchecked_start = False
+
+    def _list_running(self) -> list[Resources]:
+        """Return the demands of the tasks that have loaded a model."""
+        running = []
+        for entry in self._entries.values():
+            if entry.inspection and entry.task == "verify":
+                running.append(entry.inspection.demand)
+            elif entry.inspection and entry.task == "check_start":
+                running.append(entry.inspection.memory)
+        return running
 
     def _start_votes(self) -> None:
         """Vote for the acceptance of inspected jobs, and for the end of idle jobs that are closed."""
         now = self._clock.now()
         room = _MAX_VOTES - sum(entry.task == "vote" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
-            if entry.job.has_ended:
+            if entry.job.has_ended or entry.needs_start_check:
                 continue
             is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
             if room > 0 and is_due and entry.is_ready(now) and entry.voter is not None:
@@ -302,7 +348,7 @@ class JobTable:
         """Start the jobs whose turn has come. To make room, stop later jobs that still wait for other verifiers."""
         competing = self._find_competing()
         chosen = choose_jobs([self._to_candidate(entry, inspection) for entry, inspection in competing], self._capacity)
-        running = [inspection.demand for entry, inspection in competing if entry.task == "verify"]
+        running = self._list_running()
         self.has_queue = len(chosen) < len(competing)
         for entry, inspection in competing:
             if entry.task == "verify":
@@ -314,7 +360,8 @@ class JobTable:
             else:
                 self._set_status(entry, "queued", "other jobs take its memory or its time")
         for entry in self._entries.values():
-            if entry.status[0] == "queued" and not entry.needs_model:
+            is_accepted_by_others = entry.status[0] == "checking" and entry.inspection and entry.job.is_accepted
+            if is_accepted_by_others or (entry.status[0] == "queued" and not entry.needs_model):
                 self._set_status(entry, "accepted")
 
     def _to_candidate(self, entry: _Entry, inspection: Inspection) -> Candidate:
@@ -407,14 +454,14 @@ class JobTable:
             with suppress(StoppedError):
                 outcome.result()
             entry.failures = 0
-            self._set_status(entry, "accepted")
+            self._set_status(entry, "checking" if entry.needs_start_check else "accepted")
             # The next poll of the chain shows the task's effect.
-            pause = 0.0 if task == "inspect" else self._participant.idle_seconds
+            pause = 0.0 if task in ("inspect", "check_start") else self._participant.idle_seconds
         except (ProtocolMismatchError, DeviceError):
             raise
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             # A file that is still being uploaded is asked for again soon, because that costs little.
-            is_cheap = task != "verify" and not isinstance(error, JobUnavailableError)
+            is_cheap = task in ("inspect", "vote") and not isinstance(error, JobUnavailableError)
             max_doublings = 1 if is_cheap else _MAX_DOUBLINGS
             pause = self._participant.idle_seconds * 2 ** min(entry.failures, max_doublings)
             entry.failures += 1

@@ -1,4 +1,4 @@
-"""The open run from start to end. Every person runs the real commands, and the demo only reads the chain."""
+"""The open run from start to end. Every person runs the real commands, and the demo watches the chain."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lab.demo.run import conclude
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.tuning import open_terminal
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.pool import Pool
+from sentinel_market.protocol.pool import CONTINUING_SECONDS, Pool
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import format_amount, show_amount
@@ -28,7 +28,7 @@ from testbed.network import LabNetwork
 _DATA: Final = Path(__file__).parents[3] / "docs" / "*.md"
 _NETWORK_OPTIONS: Final = {"faucet_cap": "3"}
 """With Hardhat's gas price, the default cap does not suffice for all people."""
-_POOL: Final = 1
+POOL: Final = 1
 _NUM_VERIFIERS: Final = 2
 """One verifies the job, and the other countersigns the report against the cheat."""
 _STEPS_BETWEEN_LINES: Final = 200
@@ -51,13 +51,15 @@ def run_open_run(context: CommandContext, folder: Path) -> None:
     tell("Starting a network on this machine, with two verifiers and two workers ...")
     network = LabNetwork(folder, verifiers=_NUM_VERIFIERS, workers=NUM_PEERS, min_pay=None, options=_NETWORK_OPTIONS)
     with network, closing(People(network)) as people, ExitStack() as stack:
-        _fund(people, _open_pool(people, tell), tell)
+        fund_pool(people, _open_pool(people, tell), tell)
         coordinator = stack.enter_context(people.connect(next(iter(BACKERS))))
         history = JobHistory(network.reader, coordinator, _post_job(people, tell).id)
         _train(people, history, tell)
         _close_job(people, history, tell)
         model = _pull_model(people, history.job, tell)
-        summary = read_summary(people, history, _refund(people, tell))
+        network.chain.advance_time(CONTINUING_SECONDS)
+        tell("The chain skips the three days in which the organizer could have continued the run.")
+        summary = read_summary(people, history, refund_backers(people, tell))
     write_atomically(folder / "summary.json", summary.model_dump_json(indent=2) + "\n")
 
     terminal.print(f"\n{describe_summary(summary)}\n\nThe model is in {model}")
@@ -81,17 +83,19 @@ def _open_pool(people: People, tell: Tell) -> Pool:
         ORGANIZER, "tune", config, _DATA, *options, "--network", people.join_line, "--out", home / "out", "--yes"
     )
     people.wait_for(network.reader.pools.pool_count, "the pool")
-    pool = network.reader.pools.get_pool(_POOL)
+    pool = network.reader.pools.get_pool(POOL)
     tell(f"The organizer asks for {show_amount(pool.target)} to train a tiny model in {SLOTS} slots.")
-    tell(f"Watch the run in a browser: {network.url}/#/run/{_POOL}")
+    tell(f"Watch the run in a browser: {network.url}/#/run/{POOL}")
     return pool
 
 
-def _fund(people: People, pool: Pool, tell: Tell) -> None:
+def fund_pool(people: People, pool: Pool, tell: Tell) -> None:
+    """Let the backers fill the pool."""
+
     def pledge(*names: str) -> None:
         for name in names:
             amount = format_amount(pool.target * BACKERS[name] // 100)
-            people.start(name, "job", "pledge", _POOL, amount, "--network", people.join_line, "--yes")
+            people.start(name, "job", "pledge", POOL, amount, "--network", people.join_line, "--yes")
         for name in names:
             people.finish(name)
             tell(f"{name} pledges {show_amount(_get_pledge(people, name))}.")
@@ -105,7 +109,7 @@ def _post_job(people: People, tell: Tell) -> Job:
     """Wait until the job is accepted, and take the organizer offline."""
 
     def find_accepted() -> Job | None:
-        job = people.network.reader.pools.get_pool(_POOL).job
+        job = people.network.reader.pools.get_pool(POOL).last_posted
         return job if job and job.is_accepted else None
 
     job = people.wait_for(find_accepted, "the job's acceptance")
@@ -175,13 +179,15 @@ def _pull_model(people: People, job: Job, tell: Tell) -> Path:
     return model
 
 
-def _refund(people: People, tell: Tell) -> list[BackerSummary]:
+def refund_backers(people: People, tell: Tell) -> list[BackerSummary]:
+    """Let each backer take its refund, and return what has arrived."""
+
     def get_wallet(name: str) -> int:
         return people.network.reader.token.balance_of(people.get_account(name))
 
     wallets = {name: get_wallet(name) for name in BACKERS}
     for name in BACKERS:
-        people.start(name, "job", "refund", _POOL)
+        people.start(name, "job", "refund", POOL)
     for name in BACKERS:
         people.finish(name)
     tell("Every backer takes its share of the unspent budget.")
@@ -192,4 +198,4 @@ def _refund(people: People, tell: Tell) -> list[BackerSummary]:
 
 
 def _get_pledge(people: People, name: str) -> int:
-    return people.network.reader.pools.get_pledge(_POOL, people.get_account(name)).amount
+    return people.network.reader.pools.get_pledge(POOL, people.get_account(name)).amount

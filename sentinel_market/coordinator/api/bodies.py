@@ -87,10 +87,13 @@ class BlobResponse(Response):
     """Streams a blob or a range of it with backpressure, and disconnects a client that reads too slowly.
 
     Args:
+        holder: The id of the job whose storage has the blob.
         byte_range: The request's Range header. As RFC 9110 allows, all but `bytes=FIRST-[LAST]` is ignored.
     """
 
-    def __init__(self, coordinator: Coordinator, access: JobAccess, digest: str, *, size: int, byte_range: str) -> None:
+    def __init__(
+        self, coordinator: Coordinator, access: JobAccess, digest: str, *, holder: str, size: int, byte_range: str
+    ) -> None:
         start, stop = 0, size
         headers = {"Accept-Ranges": "bytes"}
         match = _RANGE.fullmatch(byte_range)
@@ -104,6 +107,7 @@ class BlobResponse(Response):
         super().__init__(status_code=206 if match else 200, media_type="application/octet-stream", headers=headers)
         self._coordinator = coordinator
         self._access = access
+        self._holder = holder
         self._digest = digest
         self._start = start
         self._size = stop - start
@@ -111,7 +115,7 @@ class BlobResponse(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send the response."""
         with self._coordinator.jobs.count_request(self._access):
-            file = await self._coordinator.blobs.open(self._access.job.id, self._digest, self._start)
+            file = await self._coordinator.blobs.open(self._holder, self._digest, self._start)
             if file is None:
                 raise HTTPException(404, f"the job has no blob {self._digest}")
             with contextlib.closing(file), contextlib.suppress(TimeoutError):

@@ -27,7 +27,7 @@ from sentinel_market.coordinator.api.dependencies import (
 from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, Responses, errors, json_body
 from sentinel_market.coordinator.database.parts import UploadId
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, MEMBERS, MEMBERS_AND_JUDGES
-from sentinel_market.coordinator.services.continuation import copy_start
+from sentinel_market.coordinator.services.continuation import find_holder, schedule_copy
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
@@ -146,7 +146,8 @@ async def get_message(
 @router.head("/jobs/{job}/blobs/{digest}", response_class=Response, responses=_PARTY_ERRORS)
 async def get_blob_size(*, access: _SizeReader, coordinator: CoordinatorDep, digest: _BlobDigest) -> Response:
     """Return the size of a blob in Content-Length."""
-    return Response(headers={"Content-Length": str(await _require_blob_size(coordinator, access, digest))})
+    _, size = await _locate_blob(coordinator, access, digest)
+    return Response(headers={"Content-Length": str(size)})
 
 
 @router.get("/jobs/{job}/blobs/{digest}", response_class=Response, responses=_PARTY_ERRORS | _DOWNLOADS)
@@ -159,13 +160,14 @@ async def get_blob(
     byte_range: Annotated[str, Header(alias="Range", description="`bytes=FIRST-LAST` or `bytes=FIRST-`.")] = "",
 ) -> Response:
     """Download a blob. Until it is in a record, only its author and the job's verifiers may read it."""
-    size = await _require_blob_size(coordinator, access, digest)
-    await require_readable(coordinator, access, digest)
+    holder, size = await _locate_blob(coordinator, access, digest)
+    if holder == access.job.id:  # Otherwise `schedule_copy` has checked that the blob is paid.
+        await require_readable(coordinator, access, digest)
     if redirect:
-        url = await coordinator.blobs.run_in_thread(coordinator.blobs.find_redirect, access.job.id, digest, size)
+        url = await coordinator.blobs.run_in_thread(coordinator.blobs.find_redirect, holder, digest, size)
         if url is not None:
             return Response(status_code=307, headers={"Location": url})
-    return BlobResponse(coordinator, access, digest, size=size, byte_range=byte_range)
+    return BlobResponse(coordinator, access, digest, holder=holder, size=size, byte_range=byte_range)
 
 
 @router.put("/jobs/{job}/blobs/{digest}", status_code=204, responses=_UPLOAD_ERRORS, openapi_extra=BINARY_BODY)
@@ -233,15 +235,15 @@ async def put_job_file(
     body: BodyDep,
     start_from: Annotated[
         Digest | None,
-        Query(description="First copy the starting checkpoint from this job, where the sender may download it."),
+        Query(description="The job from which the starting checkpoint is copied after the acceptance."),
     ] = None,
 ) -> None:
     """Upload the job file. Any party of the job may send it."""
     with coordinator.jobs.count_request(access):
         data = await body.read(MAX_JOB_FILE_BYTES)
-        spec = coordinator.jobs.check_file(access.job, data)
+        spec = await coordinator.jobs.check_file(access.job, data)
         if start_from and spec and spec.start.checkpoint:
-            await copy_start(coordinator, access, spec, start_from)
+            await schedule_copy(coordinator, access, spec, start_from)
         await coordinator.jobs.put_file(access, data, spec)
 
 
@@ -275,11 +277,13 @@ async def get_reported_jobs(
     return ReportedJobs(jobs=tuple(job_ids[start : start + MAX_REPORTED_JOBS]))
 
 
-async def _require_blob_size(coordinator: Coordinator, access: JobAccess, digest: str) -> int:
-    size = await coordinator.blobs.get_size(access.job.id, digest)
+async def _locate_blob(coordinator: Coordinator, access: JobAccess, digest: str) -> tuple[str, int]:
+    """Return the id of the job whose storage has a blob, and the blob's size."""
+    holder = await find_holder(coordinator, access, digest)
+    size = await coordinator.blobs.get_size(holder, digest)
     if size is None:
         raise HTTPException(404, f"the job has no blob {digest}")
-    return size
+    return holder, size
 
 
 def _choose_quota(access: JobAccess, *, is_evidence: bool) -> JobAccess:

@@ -7,6 +7,7 @@ the chain.
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass
 
 from sqlalchemy import delete, select, update
 
@@ -24,6 +25,15 @@ from sentinel_market.coordinator.database.tables import (
 )
 from sentinel_market.coordinator.database.usage import charge_submitter, lock_submitter
 from sentinel_market.coordinator.storage.limits import Role, StorageLimitError
+
+
+@dataclass(frozen=True, kw_only=True)
+class PendingCopy:
+    """The blobs of a job's starting checkpoint, with the manifest first, and the id of the job that holds them."""
+
+    job: str
+    start_from: str
+    digests: tuple[str, ...]
 
 
 class JobRepository(Repository):
@@ -100,6 +110,25 @@ class JobRepository(Repository):
                     f"has uploaded {size:,}; close the job, and post it again"
                 )
             connection.execute(update(JOBS).filter_by(job=job_id).values(file=data))
+
+    def put_pending_copy(self, copy: PendingCopy) -> None:
+        """Note a copy that is due once its job is accepted."""
+        statement = update(JOBS).filter_by(job=copy.job)
+        with self._engine.begin() as connection:
+            connection.execute(statement.values(start_from=copy.start_from, start_blobs=" ".join(copy.digests)))
+
+    def list_pending_copies(self, **filters: str) -> list[PendingCopy]:
+        """Return all pending copies, or only those with a given `job` or `start_from`."""
+        query = select(JOBS.c.job, JOBS.c.start_from, JOBS.c.start_blobs).where(JOBS.c.start_from.is_not(None))
+        copies = []
+        for row in self._engine.fetch(query.filter_by(**filters)):
+            copies.append(PendingCopy(job=row.job, start_from=row.start_from, digests=tuple(row.start_blobs.split())))
+        return copies
+
+    def delete_pending_copy(self, job_id: str) -> None:
+        """Forget a job's pending copy."""
+        with self._engine.begin() as connection:
+            connection.execute(update(JOBS).filter_by(job=job_id).values(start_from=None, start_blobs=None))
 
     def delete(self, job_id: str) -> None:
         """Delete a job with its feed and its statuses, and free its space."""

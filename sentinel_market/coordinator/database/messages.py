@@ -23,6 +23,7 @@ from sentinel_market.network.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSA
 from sentinel_market.protocol.costs.storage import Usage
 from sentinel_market.protocol.messages import (
     Envelope,
+    GenerationMessage,
     Message,
     ReportMessage,
     SettlementMessage,
@@ -228,6 +229,8 @@ def _find_cursor(message: Message) -> int | None:
         return message.record.total_steps
     if isinstance(message, SettlementMessage):
         return message.settlement.sample
+    if isinstance(message, GenerationMessage):
+        return message.steps
     return message.cursor if isinstance(message, StepMessage) else None
 
 

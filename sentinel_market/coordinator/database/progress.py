@@ -22,6 +22,7 @@ from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
     Envelope,
     FindingMessage,
+    GenerationMessage,
     Message,
     ReportMessage,
     RulingMessage,
@@ -89,6 +90,19 @@ class ProgressRepository(Repository):
             for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account):
                 reports.append((account, ValidationLossMessage.model_validate_json(row.text)))
         return find_agreed_points(reports, job.terms.threshold)
+
+    def get_newest_generation(self, job_id: str, *, max_steps: int) -> tuple[str, GenerationMessage] | None:
+        """Return the newest texts of a checkpoint with at most `max_steps`, with the account of their verifier."""
+        query = (
+            select(MESSAGES.c.party, MESSAGES.c.text)
+            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "generation", MESSAGES.c.cursor <= max_steps)
+            .order_by(MESSAGES.c.cursor.desc(), MESSAGES.c.position)
+            .limit(1)
+        )
+        rows = self._engine.fetch(query)
+        if not rows:
+            return None
+        return rows[0].party, GenerationMessage.model_validate_json(rows[0].text)
 
     def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
         """Return the newest votes that go no further than the recorded steps, ordered by their verifier."""

@@ -21,6 +21,8 @@ JOBS: Final = Table(
     Column("file", LargeBinary),  # The job file, or NULL until it is uploaded.
     Column("is_accepted", Boolean, nullable=False, default=False, index=True),
     Column("reported_at", BigInteger, index=True),  # The Unix time of the newest report, or NULL.
+    Column("start_from", String, index=True),  # The job that holds the starting checkpoint until its copy, or NULL.
+    Column("start_blobs", Text),  # The digests that are to be copied from that job, separated by spaces.
 )
 
 MESSAGES: Final = Table(
@@ -34,7 +36,7 @@ MESSAGES: Final = Table(
     Column("kind", String, nullable=False),
     Column("topic", String),  # Readers select by it.
     Column("replica", BigInteger),
-    Column("cursor", BigInteger),  # A worker's cursor, the steps of a vote's checkpoint, or a settlement's sample.
+    Column("cursor", BigInteger),  # A worker's cursor, the steps of a checkpoint, or a settlement's sample.
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
     Column("reward", BigInteger),  # The mean reward of a step, in millionths.
     Column("blob", String),  # The message keeps this blob from being deleted.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from sqlalchemy import Connection, bindparam, case, func, insert, select, update
+from sqlalchemy import Connection, bindparam, func, insert, select, update
 
 from sentinel_market.coordinator.database.tables import JOBS, PARTY_USAGE, SUBMITTER_USAGE
 from sentinel_market.coordinator.storage.limits import (
@@ -128,9 +128,7 @@ def _require_unaccepted_space(
             f"a submitter's jobs may store {limits.submitter_bytes:,} bytes before their acceptance, and those of "
             f"this one have {own_bytes:,}; wait until they are accepted, or close them"
         )
-    counted = case((PARTY_USAGE.c.size > limits.job_bytes, limits.job_bytes), else_=PARTY_USAGE.c.size)
-    total = query.with_only_columns(func.sum(counted))
-    if not is_small and int(connection.scalar(total) or 0) + size > limits.total_bytes:
+    if not is_small and int(connection.scalar(query) or 0) + size > limits.total_bytes:
         raise StorageLimitError("the storage for jobs that are not accepted yet is full; try again in a few minutes")
 
 

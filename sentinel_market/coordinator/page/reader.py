@@ -35,7 +35,8 @@ from sentinel_market.coordinator.page.views.job import (
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.engine.config.metrics import find_best
+from sentinel_market.engine.config.metrics import ValidationPoint, find_best
+from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.held_pay import explain_held_pay
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
@@ -109,9 +110,6 @@ class ViewReader:
         pool = None if indexed else self._chain.pools.find_pool(job)
         validation = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
         best = None if job.payroll.damaged else find_best(validation)  # Damaged weights can have the lowest loss.
-        stride = len(validation) // _MAX_POINTS + 1
-        # Keep evenly spaced points, and always the last one.
-        thinned = validation[:-1][::stride] + validation[-1:]
         events = self._history.list_events(job.id, limit=_MAX_EVENTS)
         accusations = self._list_accusations(job)
         parties = [
@@ -123,11 +121,7 @@ class ViewReader:
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
         cursors = {}
-        if job.terms.round_kind.merges_updates:
-            sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
-            curve = self._database.progress.list_merged_curve(job.id, metric, sampled[::-1])
-        else:
-            curve = self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS)
+        if not job.terms.round_kind.merges_updates:
             # A cursor counts the batches before a step, so the last recorded step has `recorded_steps - 1`.
             cursors = self._database.progress.get_newest_cursors(job.id, since=job.recorded_steps - 1)
         progress = FeedProgress(
@@ -139,8 +133,8 @@ class ViewReader:
             cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
             metric=metric,
-            training_curve=curve,
-            validation_curve=[(point.steps, point.value) for point in thinned if point.value is not None],
+            training_curve=self._read_training_curve(job, metric),
+            validation_curve=self._thin_validation_curve(validation),
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
             votes=self._database.progress.list_newest_votes(job.id, recorded_steps=job.recorded_steps),
@@ -216,6 +210,21 @@ class ViewReader:
         if number > len(findings):
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
+
+    def _read_training_curve(self, job: Job, metric: Literal["loss", "reward"]) -> list[tuple[int, float]]:
+        if job.terms.round_kind.merges_updates:
+            sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
+            curve = self._database.progress.list_merged_curve(job.id, metric, sampled[::-1])
+        else:
+            curve = self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS)
+        return [(steps, round(value) / PPM) for steps, value in curve]
+
+    @staticmethod
+    def _thin_validation_curve(points: list[ValidationPoint]) -> list[tuple[int, float]]:
+        """Keep evenly spaced points, and always the last one."""
+        stride = len(points) // _MAX_POINTS + 1
+        thinned = points[:-1][::stride] + points[-1:]
+        return [(point.steps, point.value) for point in thinned if point.value is not None]
 
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]

@@ -6,6 +6,7 @@ pledged money. To bound its cost, a refresh reads only the listed pools, and the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from threading import Lock
 from typing import Final
@@ -16,11 +17,24 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.page.reader import MAX_EVALUATIONS, ViewReader
 from sentinel_market.coordinator.page.views.job import list_terms, list_training_settings
 from sentinel_market.coordinator.page.views.market import build_leaderboard
-from sentinel_market.coordinator.page.views.run import PlanView, PriceView, RunDetailView, RunSummary
-from sentinel_market.protocol.costs.review import compare_prices
+from sentinel_market.coordinator.page.views.needs import NEEDS_NOTE, list_needs
+from sentinel_market.coordinator.page.views.run import (
+    GenerationView,
+    PlanView,
+    PriceView,
+    RunDetailView,
+    RunSummary,
+    TextView,
+    build_chain_view,
+)
+from sentinel_market.coordinator.page.views.successors import RunCurves, RunJobView, join_curves, list_books, sum_pay
+from sentinel_market.protocol.costs.review import compare_prices, list_price_warnings, pool_needs_judges
+from sentinel_market.protocol.history import Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.pool import BACKER_LIMITS, Pool
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import GENERATION_PROMPTS
+from sentinel_market.protocol.pool import BACKER_LIMITS, Pool, describe_architecture
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import shorten
@@ -67,8 +81,9 @@ class RunReader(ViewReader):
             pool = chain.pools.get_pool(number)
         except ConfigError:
             raise HTTPException(404, "there is no pool with this number") from None
-        job = pool.job
-        terms = pool.terms
+        jobs = _list_jobs(pool)
+        job = jobs[-1] if jobs else None
+        terms = job.terms if job else pool.terms  # A successor can have other verifiers, or another stake.
         network = chain.network
         spec, _, problem = self._read_opening(pool)
         prices = []
@@ -76,8 +91,9 @@ class RunReader(ViewReader):
             prices = compare_prices(
                 pool, spec, listings, gas_price=network.gas_price, storage_price=network.storage_price
             )
-        leaders = self._history.list_leaders(job_id=job.id, limit=_MAX_WORKERS) if job else []
-        record = chain.market.newest_record(job) if job and job.recorded_steps else None
+        leaders = self._sum_leaders(jobs)
+        rows = self._place_jobs(jobs)
+        start_fees = show_amount(terms.start_fee * len(terms.verifiers))
         return RunDetailView(
             summary=self._summarize_run(pool),
             organizer=pool.organizer,
@@ -96,16 +112,48 @@ class RunReader(ViewReader):
                 for price in prices
             ],
             fee_bps=self._fee_bps,
-            limits=BACKER_LIMITS,
+            needs=self._list_needs(pool),
+            needs_note=NEEDS_NOTE,
+            samples=self._read_generation(jobs, rows),
+            limits=(*BACKER_LIMITS, f"Once a job is accepted, start fees of {start_fees} are never refunded."),
+            warnings=list_price_warnings(prices),
+            chain=build_chain_view(network),
+            waits_until=pool.continuing_ends_at or pool.posting_ends_at,
+            jobs=rows,
+            curves=self._read_curves(jobs, rows),
+            books=list_books(pool, self._fee_bps),
+            pay=sum_pay(pool),
             job=self.read_job(job.number) if job else None,
             workers=build_leaderboard(leaders),
-            checkpoint=record.checkpoint if record else None,
+            checkpoint=self._find_checkpoint(job) if job and any(row.kept_steps for row in rows) else None,
             names=self._find_names([pool.organizer, *terms.verifiers, *(leader.account for leader in leaders)]),
         )
 
-    def _summarize_run(self, pool: Pool) -> RunSummary:
+    def _list_needs(self, pool: Pool) -> list[tuple[str, str]]:
         spec, plan, problem = self._read_opening(pool)
-        job = pool.job
+        if spec is None or plan is None or problem:
+            return []
+        job = pool.last_accepted  # A successor may have another stake.
+        return list_needs(spec, job.terms if job else pool.terms, plan.proposal.worker)
+
+    def _read_generation(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> GenerationView | None:
+        """Return the newest texts whose checkpoint no successor has discarded."""
+        for job, row in zip(reversed(jobs), reversed(rows), strict=True):
+            if not row.kept_steps and job is not jobs[-1]:
+                continue
+            newest = self._database.progress.get_newest_generation(job.id, max_steps=row.kept_steps)
+            if newest is not None:
+                verifier, message = newest
+                pairs = zip(GENERATION_PROMPTS, message.completions, strict=True)
+                texts = [TextView(prompt=prompt, completion=completion) for prompt, completion in pairs]
+                return GenerationView(job=job.number, steps=message.steps, verifier=verifier, texts=texts)
+        return None
+
+    def _summarize_run(self, pool: Pool) -> RunSummary:
+        _, plan, problem = self._read_opening(pool)
+        jobs = _list_jobs(pool)
+        job = jobs[-1] if jobs else None
+        newest = self._place_jobs(jobs)[-1] if jobs else None
         points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS) if job else []
         return RunSummary(
             number=pool.number,
@@ -117,10 +165,79 @@ class RunReader(ViewReader):
             percent=100 * pool.pledged // pool.target,
             num_backers=pool.num_backers,
             closes_at=pool.closes_at,
-            job=self._summarize(job, spec) if job else None,
+            job=newest.summary if newest else None,
+            trained_steps=newest.first_step + newest.kept_steps if newest else 0,
+            planned_steps=newest.first_step + newest.summary.steps if newest else pool.terms.steps,
             loss=points[-1].value if points else None,
             num_workers=len(job.holders) if job else 0,
         )
+
+    def _place_jobs(self, jobs: Sequence[Job]) -> list[RunJobView]:
+        """Return where each job starts in the run, and how many of its steps the newest model has."""
+        specs = [self._history.get_spec(job.id) for job in jobs]
+        first_steps = []
+        end = 0
+        for job, spec in zip(jobs, specs, strict=True):
+            # Until its acceptance, a job file is only the organizer's claim.
+            first_step = spec.start.steps - specs[0].start.steps if spec and specs[0] and job.is_accepted else end
+            first_steps.append(first_step)
+            end = first_step + job.recorded_steps
+
+        # Walk from the newest job to the one that has trained its start, and so on. `kept_until` is that start's step.
+        rows = []
+        kept_until = end
+        checkpoint = ""
+        for index in reversed(range(len(jobs))):
+            job, spec, first_step = jobs[index], specs[index], first_steps[index]
+            is_ancestor = first_step < kept_until <= first_step + job.recorded_steps
+            is_repeated = any(kept_until <= first_steps[other] + jobs[other].recorded_steps for other in range(index))
+            if is_ancestor and is_repeated and checkpoint:  # Several jobs have trained that step.
+                is_ancestor = self._has_recorded(job, checkpoint)
+            rows.append(
+                RunJobView(
+                    summary=self._summarize(job, spec),
+                    posted_at=job.posted_at,
+                    first_step=first_step,
+                    kept_steps=kept_until - first_step if is_ancestor else 0,
+                    learning_rate=spec.training.learning_rate if spec else None,
+                )
+            )
+            if is_ancestor or index == len(jobs) - 1:
+                kept_until = first_step
+                checkpoint = spec.start.checkpoint if spec and job.is_accepted else ""
+        return rows[::-1]
+
+    @cached(LRUCache(1024), key=lambda self, job, checkpoint: (self, job.newest_record, checkpoint), lock=Lock())
+    def _has_recorded(self, job: Job, checkpoint: str) -> bool:
+        return any(record.checkpoint == checkpoint for record in self._chain.market.iter_records(job))
+
+    def _find_checkpoint(self, job: Job) -> str | None:
+        """Return the digest of a job's newest checkpoint. Before its first step, that is its start."""
+        if job.recorded_steps:
+            record = self._chain.market.newest_record(job)
+            return record.checkpoint if record else None
+        spec = self._history.get_spec(job.id)
+        return spec.start.checkpoint if spec and job.is_accepted else None
+
+    def _read_curves(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> RunCurves:
+        training = []
+        validation = []
+        for job in jobs:
+            training.append(self._read_training_curve(job, "loss"))
+            points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
+            validation.append(self._thin_validation_curve(points))
+        return join_curves(rows, training, validation)
+
+    def _sum_leaders(self, jobs: Sequence[Job]) -> list[Leader]:
+        earned: Counter[str] = Counter()
+        steps: Counter[str] = Counter()
+        for job in jobs:
+            # A top earner of the run may rank much lower in one of its jobs.
+            for leader in self._history.list_leaders(job_id=job.id, limit=10 * _MAX_WORKERS):
+                earned[leader.account] += leader.earned
+                steps[leader.account] += leader.steps
+        ranked = earned.most_common(_MAX_WORKERS)
+        return [Leader(account=account, earned=amount, steps=steps[account]) for account, amount in ranked]
 
     @cached(LRUCache(128), key=lambda self, pool: (self, pool.number, pool.opened_block), lock=Lock())
     def _read_opening(self, pool: Pool) -> tuple[JobSpec | None, PlanView | None, str]:
@@ -131,7 +248,8 @@ class RunReader(ViewReader):
             return None, None, shorten(str(error))
         plan = PlanView(
             proposal=proposal,
-            model=shorten(spec.model.name),
+            model=shorten(spec.model.name) if spec.model.is_pretrained else "",
+            architecture=describe_architecture(spec.model),
             steps=pool.terms.steps,
             step_tokens=spec.step_tokens,
             stages=pool.terms.stages,
@@ -141,11 +259,19 @@ class RunReader(ViewReader):
         )
         if spec.version != PROTOCOL_VERSION:
             return spec, plan, f"this network no longer trains jobs of protocol version {spec.version}"
+        if pool_needs_judges(spec) and not all(map(self._chain.network.slashes_in, spec.classes)):
+            return spec, plan, "the verifiers would refuse it, because this network does not slash in its compute class"
         return spec, plan, ""
+
+
+def _list_jobs(pool: Pool) -> tuple[Job, ...]:
+    """Return the jobs to show, oldest first. A rejected successor must not hide the job that has the model."""
+    return pool.accepted_jobs if pool.state in ("interrupted", "ended") else pool.jobs
 
 
 def _is_current(pool: Pool) -> bool:
     """Return whether a pool is open, or has recently ended with a model."""
-    if pool.job and pool.state == "ended":
-        return pool.job.recorded_steps > 0 and pool.time - pool.job.retained_from < _RECENT_SECONDS
+    if pool.last_accepted and pool.state == "ended":
+        has_model = any(job.recorded_steps for job in pool.jobs)
+        return has_model and pool.time - pool.last_accepted.retained_from < _RECENT_SECONDS
     return pool.state != "expired"

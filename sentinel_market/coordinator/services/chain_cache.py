@@ -136,11 +136,9 @@ class ChainCache:
             _RARELY_CHANGING_SECONDS,
         )
 
-    async def get_pool(self, job: Job) -> Pool | None:
+    async def get_pool(self, job: Job, max_age: float | None = _RARELY_CHANGING_SECONDS) -> Pool | None:
         """Return the pool that has paid for a job, if any. The fields that can change may be out of date."""
-        return await self._read_cached(
-            ("pool", job.submitter), lambda: self.client.pools.find_pool(job), _RARELY_CHANGING_SECONDS
-        )
+        return await self._read_cached(("pool", job.submitter), lambda: self.client.pools.find_pool(job), max_age)
 
     async def is_backer(self, pool: Pool, account: str) -> bool:
         """Return whether an account has pledged to a pool. That cannot change once the pool is full."""

@@ -146,10 +146,18 @@ class JobService:
             return job.ends_at + KEEP_STEPS_SECONDS  # Until then its submitter can read why it was refused.
         return job.retained_from + max(KEEP_RESULT_SECONDS, self._chain.slashable_period)
 
+    async def has_expired(self, job: Job) -> bool:
+        """Return whether even a job's file and feed can go. A pool's receipt needs those of all its jobs."""
+        if job.time < self.kept_until(job) or not job.is_settled:
+            return False
+        pool = await self._chain.get_pool(job, max_age=None) if job.is_accepted else None
+        last = pool.last_accepted if pool else None
+        return last is None or job.time >= self.kept_until(last)
+
     async def load_state(self, job: Job) -> JobState:
         """Return the state of a job, and store the job if it is new. Raises HTTPException (410) if it is too old."""
         job_id = job.id
-        if job.time >= self.kept_until(job) and job.is_settled:
+        if await self.has_expired(job):
             raise HTTPException(410, f"job {job.number} ended too long ago, and nothing of it is kept")
         state = self.states.get(job_id)
         # With a shared database, another coordinator may have received the file.
@@ -175,31 +183,23 @@ class JobService:
         finally:
             active_requests[access.party] -= 1
 
-    def get_limits(
-        self, access: JobAccess, party: Party, *, spec: JobSpec | None = None, copied_bytes: int = 0
-    ) -> StorageLimits:
-        """Return a party's quotas in the job of `access`. Raises HTTPException (410) if the job was refused.
-
-        Args:
-            spec: The job's file, if it is not stored yet.
-            copied_bytes: See `compute_storage_limits`.
-        """
+    def get_limits(self, access: JobAccess, party: Party) -> StorageLimits:
+        """Return a party's quotas in the job of `access`. Raises HTTPException (410) if the job was refused."""
         if access.job.has_ended and not access.job.is_accepted:
             raise HTTPException(410, f"job {access.job.number} has ended without being accepted, and stores nothing")
         num_slots = count_slots(access.job, party.address) if party.role is Role.WORKER else 1
         return compute_storage_limits(
             party.role,
             access.job.terms,
-            spec or access.state.spec,
+            access.state.spec,
             settings=self._settings,
             is_accepted=access.job.is_accepted,
             num_slots=max(1, num_slots),
             num_takeovers=sum(slot.newest.id.lease - 1 for slot in access.job.slots if slot.newest is not None),
             num_samples=access.job.payroll.num_samples,
-            copied_bytes=copied_bytes,
         )
 
-    def check_file(self, job: Job, data: bytes) -> JobSpec | None:
+    async def check_file(self, job: Job, data: bytes) -> JobSpec | None:
         """Return the content of the file that a job's terms name, or None if it is not valid.
 
         Raises:
@@ -210,7 +210,10 @@ class JobService:
             raise HTTPException(422, f"this is not the file that the terms of job {job.number} name")
         spec = parse_stored_job_file(data, job.terms)
         if spec is not None:
-            self._require_storage_fee(job, spec)
+            pool = await self._chain.get_pool(job)
+            # A successor cannot raise its pool's fee, and its verifiers accept only the run that this fee was for.
+            if pool is None or pool.terms.job_file == job.terms.job_file:
+                self._require_storage_fee(job, spec)
             if not job.is_accepted:
                 excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps, uploads_start=False)
                 if excess:

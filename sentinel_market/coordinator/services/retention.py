@@ -9,10 +9,12 @@
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
 - Other updates and checkpoints, and evidence, are deleted a day after the job's end, unless a slash may need them.
 - The parts of an upload are deleted a day after the last one has arrived, by the coordinator's clock.
-- The data and the starting checkpoint are deleted after 7 days.
+- The data and the starting checkpoint are deleted after 7 days. In a pool, they also outlast the time in which a
+  successor can be posted.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it are kept for those 30 days.
 - A checkpoint that `save_steps` keeps stays as long as the best one, and so does the tokenizer of a pool's job.
+- The files and the feeds of a pool's earlier jobs stay as long as those of its last job.
 - In a swarm, these periods count from the newest settlement if that is later than the job's end. Held pay has no
   deadline, so the feed, the statuses and the evidence stay until none is left. All other blobs expire as usual.
 
@@ -51,6 +53,7 @@ from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, stage_topic
+from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS
 from sentinel_market.protocol.rounds import is_saved, plan_round
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import MalformedError
@@ -285,23 +288,35 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
         job = await coordinator.chain.get_job(job_id)
         if job is None:
             continue
-        if job.time >= coordinator.jobs.kept_until(job) and job.is_settled:
+        if await coordinator.jobs.has_expired(job):
             await coordinator.blobs.run_in_thread(coordinator.blobs.store.delete_job, job_id)
             await coordinator.jobs.delete(job_id)
         elif job.time >= job.retained_from + keep_steps_seconds:
             await coordinator.jobs.load_state(job)
             record = await coordinator.chain.get_newest_record(job)
             last_checkpoint = NO_CHECKPOINT if record is None else record.checkpoint
-            await coordinator.blobs.run_in_thread(_keep_only_results, coordinator, job, last_checkpoint)
+            keeps_inputs = await _keeps_inputs(coordinator, job)
+            await coordinator.blobs.run_in_thread(_keep_only_results, coordinator, job, last_checkpoint, keeps_inputs)
     coordinator.feeds.forget_all()  # This frees the memory of the jobs that any coordinator has deleted.
 
 
-def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str) -> None:
+async def _keeps_inputs(coordinator: Coordinator, job: Job) -> bool:
+    """Return whether an ended job's data and starting checkpoint are still kept."""
+    if job.time < job.retained_from + KEEP_DATA_SECONDS:
+        return True
+    # Only held pay keeps a pool open for a successor beyond that time.
+    may_continue = not job.is_settled and job.time < job.ends_at + MAX_CONTINUING_SECONDS + KEEP_STEPS_SECONDS
+    return may_continue and await coordinator.chain.get_pool(job) is not None
+
+
+def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str, keeps_inputs: bool) -> None:
     """Delete all blobs of a job but its results, its recent inputs, and what its held pay may need."""
     database = coordinator.database
     digests = set(database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
     if job.time < coordinator.jobs.kept_until(job):
         digests -= _list_results(coordinator, job, last_checkpoint, digests=digests)
+    if keeps_inputs:
+        digests -= list_inputs(coordinator, job)
     if not job.is_settled:
         indexes = database.messages.list_indexes(job.id, ["finding", "report"])
         digests -= expand_indexes(coordinator, job.id, indexes)
@@ -311,7 +326,7 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
 
 
 def _list_results(coordinator: Coordinator, job: Job, last_checkpoint: str, *, digests: Iterable[str]) -> set[str]:
-    """Return a job's last checkpoint, its best and saved ones, and recent inputs. `digests` are its stored blobs."""
+    """Return a job's last checkpoint, its best and saved ones, and its tokenizer. `digests` are its stored blobs."""
     kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
@@ -319,8 +334,8 @@ def _list_results(coordinator: Coordinator, job: Job, last_checkpoint: str, *, d
     spec = coordinator.jobs.states[job.id].spec
     if spec and spec.tokenizer:
         kept.add(spec.tokenizer.digest)
-    if job.time < job.retained_from + KEEP_DATA_SECONDS:
-        kept |= list_inputs(coordinator, job)
+    if spec and spec.start.checkpoint and not job.recorded_steps:  # The start is then the last checkpoint.
+        kept |= expand_indexes(coordinator, job.id, [spec.start.checkpoint])
     return kept
 
 
@@ -338,6 +353,9 @@ def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
     points = coordinator.database.progress.list_validation_points(job, _MAX_VALIDATION_LOSSES)
     trained = [point for point in points if point.steps > 0]
     kept = set(state.saved_checkpoints)
+    # Another job may start from a checkpoint that is not copied yet.
+    for copy in coordinator.database.jobs.list_pending_copies(start_from=job.id):
+        kept.add(copy.digests[0])
     for best in (find_best(points), find_best(trained)):
         if best:
             kept.add(best.checkpoint)

@@ -1,6 +1,7 @@
 // This module chooses the view by the address, polls the coordinator for it, and handles the page's few controls.
 
 import { renderAccount } from "./account.js";
+import { runWalletAction } from "./backing.js";
 import { renderCase } from "./case.js";
 import { element, patch } from "./dom.js";
 import { toPlainText, toSentence } from "./format.js";
@@ -9,6 +10,7 @@ import { renderJobs } from "./jobs.js";
 import { renderMarket } from "./market.js";
 import { renderRun } from "./run.js";
 import { notice, paragraph, useNames } from "./components.js";
+import { discoverWallets } from "./wallet.js";
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 15000;
@@ -32,7 +34,8 @@ const ROUTES = [
 ];
 
 const main = document.querySelector("main");
-// The view in the address bar: its route, its API paths, their newest responses, and the visitor's choices.
+// The view in the address bar: its route, its API paths, their newest responses, the visitor's choices, and the session
+// with a wallet.
 let activeView = null;
 
 class RefusedError extends Error {
@@ -76,7 +79,7 @@ function showConnection(state, outage = "") {
 
 function showView() {
   useNames(activeView.responses[0].names);
-  const { title, content } = activeView.route.render(activeView.responses, activeView.choices);
+  const { title, content } = activeView.route.render(activeView.responses, activeView.choices, activeView.session);
   document.title = `${title} · Sentinel Market`;
   patch(main, content);
 }
@@ -113,7 +116,7 @@ async function refresh(view) {
 async function navigate() {
   const route = ROUTES.find(({ pattern }) => pattern.test(location.hash));
   const paths = route?.paths(location.hash.match(route.pattern)[1]);
-  const view = { route, paths, responses: null, readAt: null, choices: {} };
+  const view = { route, paths, responses: null, readAt: null, choices: {}, session: {} };
   activeView = view;
   main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
   if (!route) return showMessage("Not found", "This address names no run, job, account or case.");
@@ -149,6 +152,14 @@ function choose({ name, value }) {
   showView();
 }
 
+// A wallet can answer while another view is loading.
+const redraw = () => activeView.responses && showView();
+
+function useWallet({ target }) {
+  const button = target.closest("[data-action]");
+  if (button) runWalletAction(button.dataset, { run: activeView.responses[0], session: activeView.session, redraw });
+}
+
 const search = document.getElementById("search");
 search.addEventListener("input", () => search.query.setCustomValidity(""));
 search.addEventListener("submit", (event) => {
@@ -164,10 +175,12 @@ search.addEventListener("submit", (event) => {
 });
 main.addEventListener("click", ({ target }) => target.matches(".copy") && copyToClipboard(target));
 main.addEventListener("click", ({ target }) => target.matches("button[name]") && choose(target));
-main.addEventListener("change", ({ target }) => choose(target));
+main.addEventListener("click", useWallet);
+main.addEventListener("change", ({ target }) => target.matches("select") && choose(target));
 addEventListener("hashchange", () => {
   navigate();
   main.focus({ preventScroll: true });
   scrollTo(0, 0);
 });
 navigate();
+discoverWallets(redraw);

@@ -6,7 +6,7 @@ import { capitalize, formatCount, formatDuration } from "./format.js";
 const TONES = {
   good: ["training", "running", "finished", "available", "online"],
   accent: ["funding", "full", "verifier", "owner", "busy", "joining"],
-  warn: ["unaccepted", "waiting", "closing", "settling", "vacant", "open", "refused", "undecided"],
+  warn: ["unaccepted", "waiting", "closing", "interrupted", "settling", "vacant", "open", "refused", "undecided"],
   bad: ["stalled", "damaged", "failed", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
@@ -40,6 +40,7 @@ export const accountLink = (address) =>
 export const caseLink = (id, text = `Case ${id.slice(0, 8)}`) => element("a", { href: `#/case/${id}` }, text);
 export const jobLink = (number, text = `Job ${number}`) => element("a", { href: `#/job/${number}` }, text);
 export const runLink = (pool, text = `Pool ${pool}`) => element("a", { href: `#/run/${pool}` }, text);
+export const installLink = () => element("a", { href: "#/" }, "install the client");
 export const jobTitle = (job) => (job.name ? `Job ${job.number} · ${job.name}` : `Job ${job.number}`);
 
 export function card(title, { hint, action }, ...children) {

@@ -104,7 +104,8 @@ export function curveFigure(job) {
   const title = `Validation ${job.metric}`;
   const curve = job.validation_curve;
   if (!curve.length) return [title, "–", "Not measured yet"];
-  const [firstStep, firstValue] = curve[0];
+  const [step, firstValue] = curve[0];
+  const firstStep = formatCount(step);
   const detail = curve.length > 1 ? `From ${formatMetric(firstValue)} at step ${firstStep}` : `At step ${firstStep}`;
   return [title, formatMetric(curve.at(-1)[1]), detail];
 }
@@ -126,7 +127,8 @@ export function timeFigure(job) {
   return ["Time left", `≈ ${formatDuration(job.seconds_left)}`, `Deadline in ${untilDeadline}`];
 }
 
-export function curveCard(job) {
+/** Return the chart of a job. A run marks the `restarts`, the points from which a successor has continued. */
+export function curveCard(job, restarts = []) {
   const name = job.metric;
   if (!job.training_curve.length && !job.validation_curve.length)
     return card(capitalize(name), {}, emptyState(`The ${name} curve appears with the first step.`));
@@ -141,6 +143,7 @@ export function curveCard(job) {
       series: [
         { label: "Training", color: "accent", points: job.training_curve },
         { label: "Validation", color: "second", points: job.validation_curve, dots: 7 },
+        { label: "Continued here", color: "good", points: restarts, dots: 12, isScatter: true },
       ],
     }),
   );

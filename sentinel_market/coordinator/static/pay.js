@@ -26,16 +26,17 @@ export const payCard = (title, pay) =>
     }),
   );
 
-function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summary }) {
-  if (state === "success") return notice("good", `The job is a success, because ${reason}.`);
-  if (state === "settling") return notice("warn", `The job is settling, because ${reason}.`);
+function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summary }, subject) {
+  if (state === "success") return notice("good", `${subject} is a success, because ${reason}.`);
+  if (state === "settling") return notice("warn", `${subject} is settling, because ${reason}.`);
   if (!FAILURES.includes(state) || !summary.recorded_steps) return null;
-  const best = bestSteps === null ? "" : ` Its best checkpoint is at step ${formatCount(bestSteps)}.`;
-  return notice(state === "unfinished" ? "warn" : "bad", `The job is no success, because ${reason}.${best}`);
+  const best = bestSteps === null ? "" : ` Its best checkpoint is at its step ${formatCount(bestSteps)}.`;
+  return notice(state === "unfinished" ? "warn" : "bad", `${subject} is no success, because ${reason}.${best}`);
 }
 
 /** Return a job's verdict, the reason for late pay, and a warning of reports without a ruling. */
-export function payNotices(job) {
+export function payNotices(job, subject = "The job") {
   const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
-  return [verdictNotice(job), notice("warn", job.late_pay), job.unruled_reports > 0 && notice("warn", unruled)];
+  const verdict = verdictNotice(job, subject);
+  return [verdict, notice("warn", job.late_pay), job.unruled_reports > 0 && notice("warn", unruled)];
 }

@@ -1,8 +1,9 @@
-// An open run: what its organizer proposes, its funding and its prices, and the progress of its job.
+// An open run: what its organizer proposes, its funding and its prices, and the progress of its jobs.
 
 import { overdueNotices } from "./audits.js";
+import { backingCard } from "./backing.js";
 import { element } from "./dom.js";
-import { capitalize, formatCount, formatTime, plural, toSentence } from "./format.js";
+import { capitalize, formatCount, formatFigure, formatTime, plural, toSentence } from "./format.js";
 import {
   accountLink,
   badge,
@@ -10,6 +11,7 @@ import {
   commandItem,
   copyable,
   descriptionList,
+  installLink,
   jobLink,
   keyFigures,
   note,
@@ -17,6 +19,7 @@ import {
   pageHead,
   strong,
   table,
+  twoLines,
   useNames,
 } from "./components.js";
 import { curveCard, curveFigure, termsCard, timeFigure, workersCard } from "./job.js";
@@ -24,47 +27,46 @@ import { payCard, payNotices } from "./pay.js";
 import { fundingBar, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
 import { isSwarm, swarmCard } from "./swarm.js";
 
-const STATE_NOTICES = {
-  full: "The pool is full, and waits for its organizer to post the job.",
-  expired: "The pool was not filled or its job was not posted in time. Every backer can take its pledge back.",
-};
-
-export function renderRun([run, commands]) {
+export function renderRun([run, commands], _choices, session) {
   const { summary, job } = run;
-  const { plan } = summary;
+  const { plan, state } = summary;
   useNames({ ...job?.names, ...run.names });
-  const subtitle = note(
-    `Pool ${summary.number} · organized by `,
-    accountLink(run.organizer),
-    job && [" · ", jobLink(job.summary.number), " has the audits and the event log"],
-  );
-  const hasStarted = summary.state === "running" || summary.state === "ended";
-  const main = [
-    modelCard(run),
-    plan && purposeCard(plan.proposal),
-    hasStarted
-      ? [curveCard(job), isSwarm(job) && payCard("Workers' pay", job.pay), paidWorkersCard(run)]
-      : commandsCard(run, commands),
-    !summary.problem && [pricesCard(run), limitsCard(run)],
+  const subtitle = [
+    plan && element("p", { class: "excerpt" }, capitalize(plan.architecture)),
+    note(
+      `Pool ${summary.number} · organized by `,
+      accountLink(run.organizer),
+      job && [" · ", jobLink(job.summary.number), " has the audits and the event log"],
+    ),
   ];
-  const side = [hasStarted && commandsCard(run, commands), fundingCard(run), plan && recipeCard(plan), termsCard(run)];
+  const hasStarted = ["running", "interrupted", "ended"].includes(state);
+  // The components of a job show the whole run if they get its curves and its start.
+  const whole = hasStarted && { ...job, ...run.curves, posted_at: run.jobs[0].posted_at };
+  const main = [
+    plan && purposeCard(plan.proposal),
+    hasStarted && [curveCard(whole, run.curves.restarts), samplesCard(run)],
+    modelCard(run, commands),
+    backingCard(run, commands, session),
+    hasStarted && [jobsCard(run), isSwarm(job) && payCard("Workers' pay", run.pay), paidWorkersCard(run)],
+    !summary.problem && pricesCard(run),
+  ];
+  const details = [plan && recipeCard(plan), termsCard(run)];
+  const side = [fundingCard(run), volunteerCard(run, commands), hasStarted && details];
   const badges = summary.problem && !hasStarted ? badge("invalid", "bad") : runBadge(summary);
-  const hasHighPrices = summary.state === "funding" && run.prices.some((price) => price.is_high);
   return {
     title: runTitle(summary),
     content: [
       pageHead({ title: element("bdi", {}, runTitle(summary)), badges, subtitle }),
       summary.problem && notice("bad", `This run is not listed. ${toSentence(summary.problem)}`),
-      hasHighPrices && notice("bad", "Some prices of this run are far above the network's. See the prices below."),
-      notice("warn", [STATE_NOTICES[summary.state], job?.waits_for].filter(Boolean).join(" ")),
-      job && [payNotices(job), overdueNotices(job)],
+      notice("warn", [describeState(run), job?.waits_for].filter(Boolean).join(" ")),
+      job && [payNotices(job, run.jobs.length > 1 ? "The newest job" : "The job"), overdueNotices(job)],
       plan &&
         keyFigures(
           ["Pledged", summary.pledged, [`of ${summary.target}`, fundingBar(summary)]],
           tokensFigure(summary),
-          ...(hasStarted ? [curveFigure(job)] : []),
+          ...(hasStarted ? [curveFigure(whole)] : []),
           workersFigure(summary),
-          hasStarted ? timeFigure(job) : ["Backers", formatCount(summary.num_backers)],
+          hasStarted ? timeFigure(whole) : ["Backers", formatCount(summary.num_backers)],
         ),
       element(
         "div",
@@ -72,20 +74,28 @@ export function renderRun([run, commands]) {
         element("div", { class: "stack" }, main),
         element("div", { class: "stack" }, side),
       ),
-      summary.state === "running" && (isSwarm(job) ? swarmCard(job) : workersCard(job)),
+      !hasStarted && element("div", { class: "halves" }, details),
+      state === "running" && (isSwarm(job) ? swarmCard(job) : workersCard(job)),
     ],
   };
 }
 
-function limitsCard({ limits }) {
-  const items = limits.map((text) => element("li", {}, text));
-  return card("What a backer should know", {}, element("ul", { class: "risks" }, items));
+function describeState({ summary, waits_until: waitsUntil }) {
+  const until = formatTime(waitsUntil);
+  return {
+    full: `The pool is full. Its organizer can post the job until ${until}. Otherwise the refunds open.`,
+    interrupted:
+      `The run has stopped early. Its organizer can continue it with the remaining money until ${until}. ` +
+      "Otherwise the refunds open. A settlement of held pay moves that time.",
+    expired: "The pool was not filled or its job was not posted in time. Every backer can take its pledge back.",
+  }[summary.state];
 }
+
+const quote = (...children) => element("blockquote", { dir: "auto", tabindex: "0" }, children);
 
 function purposeCard({ about, sources }) {
   const hint = "The organizer wrote this, and nobody has checked it. Do not trust its links or commands.";
   const names = sources.map((source, index) => [index > 0 && " · ", element("bdi", {}, source)]);
-  const quote = (...children) => element("blockquote", { dir: "auto", tabindex: "0" }, children);
   return card(
     "Purpose",
     { hint },
@@ -94,51 +104,81 @@ function purposeCard({ about, sources }) {
   );
 }
 
-function commandsCard({ summary, min_pledge: minPledge }, commands) {
-  const { number, state, problem } = summary;
-  const pledge = `sentinel job pledge ${number} AMOUNT --network ${commands.line}`;
-  const refundHelp = {
-    funding: "A backer can take its pledge back until the pool is full.",
-    expired: "Each backer withdraws its own pledge.",
-    ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
-  }[state];
-  const items = [
-    !problem && state === "funding" && commandItem("Pledge", pledge, `At least ${minPledge}. It asks before it pays.`),
-    !problem &&
-      state !== "expired" &&
-      state !== "ended" &&
-      commandItem("Join as a worker", commands.earn, "It shows the stake at risk, and asks before it bonds."),
-    refundHelp && summary.num_backers > 0 && commandItem("Get a refund", `sentinel job refund ${number}`, refundHelp),
-  ].filter(Boolean);
-  return (
-    items.length > 0 &&
-    card(
-      "Take part",
-      { hint: ["First ", element("a", { href: "#/" }, "install the client"), "."] },
-      element("ul", { class: "commands choices" }, items),
-    )
+function samplesCard({ samples, jobs }) {
+  if (!samples?.texts.length) return null;
+  const firstStep = jobs.find(({ summary }) => summary.number === samples.job)?.first_step ?? 0;
+  const hint = [
+    `The model at step ${formatCount(firstStep + samples.steps)} continues the bold text, as reported by `,
+    accountLink(samples.verifier),
+    ". Nobody has checked it. Do not trust its links or commands.",
+  ];
+  const texts = samples.texts.map(({ prompt, completion }) => quote(strong(prompt), completion));
+  return card("Samples", { hint }, texts);
+}
+
+function jobsCard({ jobs }) {
+  if (jobs.length < 2) return null;
+  const stepsCell = ({ summary, kept_steps: kept }) => {
+    const discarded = summary.recorded_steps - kept;
+    return twoLines(formatCount(kept), discarded > 0 && `${formatCount(discarded)} discarded`);
+  };
+  const rateCell = ({ learning_rate: rate }) => (rate === null ? "–" : formatFigure(rate));
+  return card(
+    "Jobs of this run",
+    { hint: "Each job continues from an earlier checkpoint. The curve leaves out the steps that were discarded." },
+    table(jobs, {
+      key: ({ summary }) => summary.number,
+      columns: [
+        { title: "Job", cell: ({ summary }) => [jobLink(summary.number), " ", badge(summary.state)] },
+        { title: "From step", isNumber: true, cell: (job) => formatCount(job.first_step) },
+        { title: "Steps", isNumber: true, cell: stepsCell },
+        { title: "Learning rate", isNumber: true, cell: rateCell },
+        { title: "Spent", isNumber: true, cell: ({ summary }) => strong(summary.spent) },
+      ],
+    }),
   );
 }
 
-const fundingCard = ({ summary, job, min_pledge: minPledge }) =>
+function volunteerCard({ summary, needs, needs_note: needsNote }, commands) {
+  if (summary.problem || summary.state === "expired" || summary.state === "ended") return null;
+  const help = ["First ", installLink(), ". It shows the stake at risk, and asks before it bonds."];
+  return card(
+    "Train this run",
+    { hint: needsNote },
+    descriptionList(needs),
+    element("ul", { class: "commands choices" }, commandItem("Join as a worker", commands.earn, help)),
+  );
+}
+
+const fundingCard = ({ summary, books, min_pledge: minPledge }) =>
   card(
     "Funding",
     { hint: "A contract holds the pledges." },
     descriptionList([
-      ["Pledged", `${summary.pledged} of ${summary.target}`],
       ["Backers", formatCount(summary.num_backers)],
-      job ? ["Spent", job.summary.spent] : ["Smallest pledge", minPledge],
-      !job && ["Closing time", formatTime(summary.closes_at)],
+      ["Pledged", strong(summary.pledged)],
+      ...books,
+      summary.state === "funding" && ["Smallest pledge", minPledge],
+      summary.state === "funding" && ["Closing time", formatTime(summary.closes_at)],
     ]),
   );
 
-const recipeCard = (plan) =>
-  card("Training", {}, descriptionList([["Model", plan.model], ["Steps", formatCount(plan.steps)], ...plan.settings]));
+const recipeCard = ({ model, architecture, steps, settings }) =>
+  card(
+    "Training",
+    { hint: "As the organizer has proposed it." },
+    descriptionList([
+      ["Model", capitalize(architecture)],
+      model && ["Base model", model],
+      ["Steps", formatCount(steps)],
+      ...settings,
+    ]),
+  );
 
 function pricesCard({ prices, fee_bps: feeBps }) {
   const hint =
-    "The network's figure counts only the computation, at its verifiers' median price and speed. " +
-    "An honest run also pays for waiting and for slower machines.";
+    "The network's figure counts the computation and the usual waits, at its verifiers' median price and speed. " +
+    "An honest run also pays for slower machines.";
   return card(
     "Prices",
     { hint },
@@ -174,17 +214,26 @@ const paidWorkersCard = ({ workers }) =>
     }),
   );
 
-function modelCard({ summary, job, checkpoint }) {
-  if (summary.state !== "ended" || !checkpoint) return null;
-  const { number, recorded_steps: steps } = job.summary;
+// Only the repository's name comes from the organizer, and the coordinator has checked its form.
+const hubLink = (repo) =>
+  element("a", { href: `https://huggingface.co/${repo}`, rel: "noreferrer nofollow ugc" }, `huggingface.co/${repo}`);
+
+function modelCard({ summary, job, checkpoint }, commands) {
+  if (summary.state === "running" || !checkpoint) return null;
+  const { number } = job.summary;
+  const pull = `sentinel job pull ${number} run-${summary.number} --network ${commands.line}`;
+  const importKey = element("code", {}, "sentinel key import backer");
+  const repo = summary.plan?.proposal.model_repo;
   return card(
     "The model",
     { hint: "Any backer can pull the model while the coordinator keeps it, and publish it with its receipt." },
-    copyable(`sentinel job pull ${number} run-${summary.number}`, "the command that downloads the model"),
+    repo && twoLines(strong(hubLink(repo)), "The organizer has promised to publish it there. Nobody has checked that."),
+    copyable(pull, "the command that downloads the model"),
+    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, " too."),
     descriptionList([
-      ["Trained by", [jobLink(number), `, in ${plural(steps, "step")}`]],
+      ["Trained for", plural(summary.trained_steps, "step")],
       ["Last checkpoint", element("code", {}, checkpoint)],
     ]),
-    note("Check a published copy against the chain with ", element("code", {}, "sentinel model verify FOLDER"), "."),
+    note("Check a published copy with ", element("code", {}, "sentinel model verify FOLDER --chain"), "."),
   );
 }

@@ -1,7 +1,7 @@
 // The open runs on the front page, and the figures that a run's own page shares with them.
 
 import { element } from "./dom.js";
-import { formatCompact, formatCount, formatTime, plural } from "./format.js";
+import { capitalize, formatCompact, formatCount, formatTime, plural } from "./format.js";
 import { badge, keyFigures, note, runLink } from "./components.js";
 import { formatMetric } from "./job.js";
 
@@ -15,16 +15,17 @@ export const runBadge = ({ state, job }) => badge(state === "running" || state =
 export const fundingBar = (run) =>
   element("progress", { value: run.percent, max: 100, "aria-label": `Funding of pool ${run.number}` });
 
-export function tokensFigure({ plan, job }) {
+export function tokensFigure({ plan, trained_steps: trained, planned_steps: planned }) {
   const format = (steps) => formatCompact(steps * plan.step_tokens);
-  return ["Tokens", format(job?.recorded_steps ?? 0), `of ${format(plan.steps)}`];
+  return ["Tokens", format(trained), `of ${format(planned)}`];
 }
 
 export function workersFigure({ state, plan, job, num_workers: numWorkers }) {
   const fewest = plan.min_replicas * plan.stages;
   const slots = plural(plan.replicas * plan.stages, "slot");
+  const range = plan.min_replicas < plan.replicas ? `${fewest} to ${slots}` : slots;
   if (state === "ended") return ["Workers", "–", slots];
-  if (state !== "running") return ["Workers", "–", `${fewest} to ${slots}`];
+  if (state !== "running") return ["Workers", "–", range];
   const isShort = numWorkers < fewest && job.state !== "finished" && job.state !== "closing";
   return ["Workers", formatCount(numWorkers), isShort ? `${fewest - numWorkers} more needed` : `of ${slots}`];
 }
@@ -34,12 +35,14 @@ function runCard(run) {
   const about = element("p", { class: "excerpt", dir: "auto" }, run.plan.proposal.about.slice(0, 400));
   const funding = `${run.pledged} of ${run.target}, from ${plural(run.num_backers, "backer")}`;
   const closing = run.state === "funding" && `Closes ${formatTime(run.closes_at)}`;
-  const action = { funding: "Pledge", ended: "Get the model" }[run.state] ?? "Join as a worker";
+  const action = { funding: "Pledge", interrupted: "See the run", ended: "Get the model" }[run.state];
   const loss = ["Validation loss", run.loss === null ? "–" : formatMetric(run.loss)];
+  const model = element("p", { class: "note excerpt" }, capitalize(run.plan.architecture));
+  const head = element("div", { class: "run-head" }, title, runBadge(run));
   return element(
     "article",
     { class: "card run", "data-key": run.number },
-    element("div", {}, element("div", { class: "run-head" }, title, runBadge(run)), about),
+    element("div", {}, head, model, about),
     element(
       "div",
       { class: "stack" },
@@ -49,7 +52,7 @@ function runCard(run) {
         "div",
         { class: "card-head" },
         note(`Pool ${run.number}`, closing && ` · ${closing}`),
-        element("a", { class: "button", href: `#/run/${run.number}` }, action),
+        element("a", { class: "button", href: `#/run/${run.number}` }, action ?? "Join as a worker"),
       ),
     ),
   );

@@ -70,13 +70,11 @@ class UnacceptedLimits:
     """The shared quotas of unaccepted jobs, in bytes: per submitter, and in total.
 
     Attributes:
-        job_bytes: A job counts towards the total with at most this much, so a copied checkpoint blocks nobody else.
         has_plan: Whether the party's limit follows from a job file. Otherwise it holds only until that file arrives.
     """
 
     submitter_bytes: int
     total_bytes: int
-    job_bytes: int
     has_plan: bool
 
 
@@ -115,7 +113,6 @@ def compute_storage_limits(
     num_slots: int = 1,
     num_takeovers: int = 0,
     num_samples: int = 0,
-    copied_bytes: int = 0,
 ) -> StorageLimits:
     """Return the limits of a party. Half of the operator's cap for a job is for the workers, and half for the others.
 
@@ -126,7 +123,6 @@ def compute_storage_limits(
         num_slots: The number of slots that a worker holds with one key. Each has its own share.
         num_takeovers: The job's claims so far, without the first one of each slot.
         num_samples: The samples that the job has opened so far.
-        copied_bytes: The size of a paid checkpoint that is being copied. It may exceed the limits of unaccepted jobs.
     """
     plan = _plan_without_job_file(settings) if spec is None else plan_storage(spec)
     half = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
@@ -144,11 +140,10 @@ def compute_storage_limits(
     elif role is Role.SUBMITTER:
         limit = _cap(plan.submitter + plan.lost_answers * num_takeovers, half, 1 + len(terms.verifiers))
         if not is_accepted:
-            limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes + copied_bytes), limit.messages)
+            limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes), limit.messages)
             unaccepted = UnacceptedLimits(
-                submitter_bytes=settings.max_unaccepted_account_bytes + copied_bytes,
-                total_bytes=settings.max_unaccepted_bytes + copied_bytes,
-                job_bytes=settings.max_unaccepted_job_bytes,
+                submitter_bytes=settings.max_unaccepted_account_bytes,
+                total_bytes=settings.max_unaccepted_bytes,
                 has_plan=spec is not None,
             )
     elif role is Role.REPORTER:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
-from sentinel_market.engine.config.spec import TrainingSection
+from sentinel_market.engine.config.spec import TrainingSection, TrainSpec
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -28,6 +28,19 @@ class TrainingConfig(TrainingSection):
     earliest_decay: int = 0
     clears_momentum: bool = False
 
+    @classmethod
+    def from_spec(cls, spec: TrainSpec) -> TrainingConfig:
+        """Return the settings of a run's steps."""
+        settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
+        return cls(
+            **settings,
+            seed=spec.seed,
+            replicas=spec.parallelism.replicas,
+            steps_before=spec.start.steps,
+            earliest_decay=spec.start.earliest_decay,
+            clears_momentum=spec.start.clears_momentum,
+        )
+
     @property
     def has_outer_momentum(self) -> bool:
         """Whether rounds of local steps are applied with momentum. A single replica of Muon just keeps its steps."""
@@ -46,6 +59,17 @@ class TrainingConfig(TrainingSection):
         The whole gradient then stays within `max_grad_norm`.
         """
         return self.max_grad_norm / math.sqrt(num_parts)
+
+    def peak_after(self, total_steps: int) -> float:
+        """Return the rate of the last of `total_steps` steps, which include those of earlier runs.
+
+        During the warm-up, return the peak to which it leads.
+        """
+        if total_steps <= max(self.warmup_steps, self.earliest_decay):
+            return self.learning_rate
+        last_rate = self.learning_rate_at(total_steps - self.steps_before - 1)
+        # Rounding can put the last rate just outside of its range.
+        return min(max(last_rate, self.min_learning_rate), self.learning_rate)
 
     def learning_rate_at(self, position: int) -> float:
         """Return the learning rate after `position` steps of this run: linear warm-up, the peak, and the decay."""

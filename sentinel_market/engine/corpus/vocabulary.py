@@ -46,7 +46,7 @@ class Vocabulary:
 
 
 NO_VOCABULARY: Final = Vocabulary(b"", 0)
-"""The vocabulary of workers and verifiers, which decode nothing."""
+"""The vocabulary of steps and audits, which decode nothing."""
 
 
 def find_hidden_ids(tokenizer: Tokenizer) -> set[int]:

@@ -6,7 +6,7 @@ Training and replay both call these functions, so they use the same settings and
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import torch
 from blake3 import blake3
@@ -26,15 +26,7 @@ from sentinel_market.utils.mapped import Blob
 
 def training_config(spec: TrainSpec) -> TrainingConfig:
     """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
-    settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
-    return TrainingConfig(
-        **settings,
-        seed=spec.seed,
-        replicas=spec.parallelism.replicas,
-        steps_before=spec.start.steps,
-        earliest_decay=spec.start.earliest_decay,
-        clears_momentum=spec.start.clears_momentum,
-    )
+    return TrainingConfig.from_spec(spec)
 
 
 def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corpus:

@@ -103,6 +103,7 @@ def merge_round(
     With local steps, the loss check evaluates the model twice, and runs the row check once. If the merge fails it,
     and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
     updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and never over 2 R.
+    If that would leave out most steps, and half of the mean lowers the loss, that half is the merged update instead.
 
     Args:
         steps: As in `apply_merged`.
@@ -139,8 +140,8 @@ def merge_round(
         return Merge(update, state)
     del state, update  # The search below needs their memory.
 
-    def merge_only(kept: frozenset[int], *, clears_momentum: bool) -> Merge:
-        update = merge_updates(contributions, config, model.size, paddings=paddings, kept=kept)
+    def merge_only(kept: frozenset[int], *, clears_momentum: bool, scale: float = 1.0) -> Merge:
+        update = merge_updates(contributions, config, model.size, paddings=paddings, kept=kept, scale=scale)
         state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
         return Merge(update, state, clears_momentum=clears_momentum)
 
@@ -156,8 +157,20 @@ def merge_round(
     if clears_momentum and measure_only(all_updates, clears_momentum=True) < LOSS_FENCE:
         return merge_only(all_updates, clears_momentum=True)
     left_out = _find_harmful(order, partial(measure_only, clears_momentum=clears_momentum))
+    # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
+    if _has_most_steps(left_out, contributions):
+        shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
+        if measure(shorter.state.weights) < 0:
+            return shorter
+        del shorter
     merge = merge_only(all_updates.difference(left_out), clears_momentum=clears_momentum)
     return replace(merge, left_out=left_out)
+
+
+def _has_most_steps(indices: Sequence[int], contributions: Sequence[Contribution]) -> bool:
+    """Return whether the pseudo-gradients at these indices have more than half of the round's steps."""
+    steps = [contribution.weight for contribution in contributions]
+    return 2 * sum(steps[index] for index in indices) > sum(steps)
 
 
 def _list_row_readers(contributions: Sequence[Contribution]) -> list[tuple[int, ReadRow]]:
@@ -227,6 +240,7 @@ def merge_updates(
     *,
     paddings: Sequence[slice] = (),
     kept: Collection[int] | None = None,
+    scale: float = 1.0,
     device: torch.device | str = "cpu",
 ) -> QuantizedGradient:
     """Return the mean of updates of `size` elements, in `config.merged_bits`. Pass them in the order of the replicas.
@@ -237,6 +251,7 @@ def merge_updates(
         paddings: The parts between the parameters. The mean is zero there, although an update of 1 bit is not.
         kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
             a false update would otherwise gain weight when others are left out.
+        scale: A factor for the mean.
         device: The device of the updates, on which they are merged. It changes no bit.
 
     Raises:
@@ -255,7 +270,7 @@ def merge_updates(
             limit = contributions[index].limit
             if math.isfinite(limit):
                 values = values.clip(-limit, limit)
-            values *= factors[index]
+            values *= scale * factors[index]
             total += values
         for padding in paddings:
             if part.start <= padding.start < part.stop:

@@ -58,7 +58,7 @@ class ChainClient:
         self.vault = StakeVault(reader, transactor)
         self.market = Market(reader, transactor, self.domain)
         self.court = Court(reader, transactor, self.domain)
-        self.pools = Pools(reader, transactor, self.market)
+        self.pools = Pools(reader, transactor, self.market, chain_id=network.chain_id)
 
     @classmethod
     def connect(

@@ -1,4 +1,4 @@
-"""The client of the Pools contract, through which many backers pay for one job. Use it as `ChainClient.pools`."""
+"""The client of the Pools contract, through which many backers pay for one run. Use it as `ChainClient.pools`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.pool import Pledge, Pool, Proposal, find_unfundable
-from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
+from sentinel_market.protocol.pool import MAX_JOBS, Approval, Pledge, Pool, Proposal, find_unfundable
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, MalformedError, SpecError
 
 
 class Pools(ContractClient):
@@ -21,23 +21,26 @@ class Pools(ContractClient):
 
     NAME = "Pools"
 
-    def __init__(self, reader: ChainReader, transactor: Transactor, market: Market) -> None:
+    def __init__(self, reader: ChainReader, transactor: Transactor, market: Market, *, chain_id: int) -> None:
         super().__init__(reader, transactor)
         self._market = market
+        self._chain_id = chain_id
 
     def pool_count(self) -> int:
         """Return the number of opened pools, which is also the number of the newest."""
         return int(self._reader.call(self.functions.poolCount()))
 
     def get_pool(self, number: int) -> Pool:
-        """Return a pool with its job. Raises ConfigError if there is none."""
+        """Return a pool with its jobs. Raises ConfigError if there is none."""
         if not 0 < number <= self.pool_count():
             raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list --pools`")
         block = self._reader.block_number()
         result = self._reader.call(self.functions.getPool(number), block=block)
-        job_id = result["pool"]["job"]
-        job = self._market.get_job(job_id.hex(), block=block) if any(job_id) else None
-        return decode_pool(result, number=number, job=job, time=self._reader.block_time(block))
+        job_ids = result["pool"]["jobs"]
+        if len(job_ids) > MAX_JOBS:
+            raise ChainUnavailableError(f"the RPC node describes a pool with more than {MAX_JOBS} jobs")
+        jobs = tuple(self._market.get_job(job_id.hex(), block=block) for job_id in job_ids)
+        return decode_pool(result, number=number, jobs=jobs, time=self._reader.block_time(block))
 
     def list_newest_pools(self, limit: int) -> list[Pool]:
         """Return up to `limit` pools, newest first."""
@@ -106,6 +109,29 @@ class Pools(ContractClient):
         receipt = self._transactor.send(self.functions.postJob(number), intent=f"post the job of pool {number}")
         return str(receipt.get_event("PoolPosted").args["job"].hex())
 
+    def quote_successor(self, number: int, num_verifiers: int) -> tuple[int, int]:
+        """Return a pool's remaining money, and the steps that it buys with this many verifiers. It sends nothing.
+
+        The money excludes what held and frozen pay can still cost. The call is rejected while a job of the pool runs.
+        """
+        quote = self._reader.call(self.functions.quoteSuccessor(number, num_verifiers))
+        return quote["balance"], quote["steps"]
+
+    def approval_digest(self, approval: Approval) -> str:
+        """Return the digest that the network's owner signs. It is computed here, so no RPC node can swap it."""
+        return approval.digest(self._chain_id, self.address)
+
+    def post_successor(self, number: int, terms: Terms, signature: bytes = b"") -> str:
+        """Continue an interrupted pool as its organizer, and return the new job's id.
+
+        Args:
+            terms: The successor's terms, whose deadline counts from the posting.
+            signature: The owner's signature of `approval_digest`, if the terms need one.
+        """
+        call = bind_in_range(self.functions.postSuccessor, number, encode_terms(terms), signature)
+        receipt = self._transactor.send(call, intent=f"continue pool {number}")
+        return str(receipt.get_event("PoolPosted").args["job"].hex())
+
     def check_stall(self, number: int) -> None:
         """Close a pool's job if it has stalled since the last check. Otherwise store its steps for the next check."""
         self._transactor.send(self.functions.checkStall(number), intent=f"check pool {number} for a stall")
@@ -113,7 +139,7 @@ class Pools(ContractClient):
     def refund(self, number: int) -> int:
         """Take back the sender's pledge, or its share of the unspent budget. Return the amount.
 
-        While the job has held or frozen pay, a later call collects the share of what was returned in between.
+        While a job has held or frozen pay, a later call collects the share of what was returned in between.
         """
         receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
         # The refund includes any pledge whose command was interrupted. Close those in the journal, or a new pledge of

@@ -87,12 +87,21 @@ SENTENCES: Final[Mapping[str, str]] = {
     "PledgeTooSmall": "the smallest pledge is {least:amount}",
     "NotOrganizer": "only the organizer {organizer} can post the job",
     "PoolIsNotFull": "the pool still lacks {missing:amount}",
-    "PoolIsSpent": "the pool has paid for a job already; fund the next stage with `sentinel job continue --crowdfund`",
-    "PostingIsOver": "the time for that ended at {since:time}, and the backers get their pledges back",
+    "PoolIsSpent": "the pool has paid for a job already; see `sentinel job continue --help`",
+    "PostingIsOver": "the time for that ended at {since:time}, and the backers can take their refunds",
     "NoteIsRecent": "the job's steps were noted less than three days ago; try again after {until:time}",
     "NothingToRefund": "the account has no pledge there, or has had all that can be refunded so far; name "
     "another with --key",
     "PledgesAwaitPosting": "the pool is full, and its job may be posted until {until:time}; try again after that",
+    "PledgesAwaitSuccessor": "its job has ended early, and the organizer may continue it until {until:time}; try again "
+    "after that",
+    "NothingToContinue": "a successor needs an accepted job that has ended early, in a pool with fewer than five jobs "
+    "and no refund so far; fund another stage with `sentinel job continue --crowdfund`",
+    "TermsChanged": "a successor must keep the prices, the fees and the layout of the pool's first job",
+    "WrongSuccessorSteps": "the remaining money buys {most} steps, and a successor must have from half to all of them, "
+    "not {steps}; repeat the command for a new quote",
+    "NotApproved": "other verifiers or another stake need a signature for exactly this successor; ask the network's "
+    "owner {owner} for it",
     # Slashes and the deployment.
     "WrongCountersignerCount": "the report has {given} countersignatures, and this network takes exactly {expected}",
     "ReporterCannotCountersign": "{reporter} has made the report, so another verifier must countersign it",

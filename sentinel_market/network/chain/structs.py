@@ -66,10 +66,11 @@ def decode_position(struct: Struct) -> Position:
     return _decode(Position, struct, steps=StepTotals(**struct["steps"]))
 
 
-def decode_pool(result: Struct, *, number: int, job: Job | None, time: int) -> Pool:
+def decode_pool(result: Struct, *, number: int, jobs: tuple[Job, ...], time: int) -> Pool:
     """Decode the result of `Pools.getPool`. `time` is the timestamp of the block that was read."""
     terms = _decode(Terms, result["terms"])
-    return _decode(Pool, result["pool"], number=number, terms=terms, num_backers=result["backers"], job=job, time=time)
+    backers = result["backers"]
+    return _decode(Pool, result["pool"], number=number, terms=terms, num_backers=backers, jobs=jobs, time=time)
 
 
 def decode_slash(event: Mapping[str, Any], transaction: str) -> Slash:

@@ -61,6 +61,14 @@ def find_poster(chain: ChainClient, job: Job) -> str:
     return pool.organizer if pool else job.submitter
 
 
+def list_predecessors(chain: ChainClient, job: Job) -> list[Job]:
+    """Return the accepted jobs that a job's pool has paid for before it, oldest first."""
+    pool = chain.pools.find_pool(job)
+    if pool is None:
+        return []
+    return [earlier for earlier in pool.accepted_jobs if earlier.number < job.number]
+
+
 def require_poster(chain: ChainClient, job: Job, identity: Identity) -> None:
     """Raise ConfigError unless this identity may close the job."""
     poster = find_poster(chain, job)

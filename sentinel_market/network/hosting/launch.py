@@ -30,7 +30,7 @@ from sentinel_market.network.hosting.certificate import leaf_certificate, make_c
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.home import lock_home, start_detached
 from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, public_url, resolve_options, to_arguments
-from sentinel_market.network.manifest import Network, load_network
+from sentinel_market.network.manifest import TEST_CHAIN_IDS, Network, load_network
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.testnet.anvil import Anvil
 from sentinel_market.network.testnet.hardhat import Hardhat
@@ -51,7 +51,6 @@ _LOG_TIME: Final = re.compile(r"^[0-9-]{10} [0-9:]{8} ")
 _REFILL_SECONDS: Final = 60
 _TEST_CHAIN_WEI: Final = 10**27
 """The operator's gas balance on the test chain."""
-_FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
 _TEST_CHAIN_POLL_SECONDS: Final = 1.0
 _PORT_SECONDS: Final = 5.0
 """After kill -9, the earlier run's coordinator may keep its port for this long."""
@@ -267,7 +266,7 @@ def _create_node(folder: NetworkFolder, options: ShareOptions, log_file: Path) -
     else:
         folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
         # With a random chain id, a signature for one network is invalid on all others.
-        chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
+        chain_id = secrets.choice(TEST_CHAIN_IDS)
     if options.chain == "hardhat":
         return Hardhat(chain_id=chain_id, log_file=log_file)
     return Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)

@@ -51,16 +51,35 @@ class Keystore:
 
     def create(self, name: str, password: str, *, light: bool = False) -> Identity:
         """Create both keys of a new identity. An existing key is never overwritten."""
+        self.require_unused(name)
+        return self.complete(name, password, light=light)
+
+    def import_key(self, name: str, private_key: str, password: str, *, light: bool = False) -> Identity:
+        """Create an identity whose cold key is a wallet's. An existing key is never overwritten.
+
+        Args:
+            private_key: 64 hexadecimal digits, with or without `0x`.
+
+        Raises:
+            KeystoreError: The name is taken, or an argument is invalid. The message never has the key.
+        """
+        secret = _parse_private_key(private_key)
+        _require_password(password)
+        self.require_unused(name)
+        _write_key(self.path(name, "cold"), secret, password, light=light)
+        _write_new_key(self.path(name, "hot"), password, light=light)
+        return self.get(name)
+
+    def require_unused(self, name: str) -> None:
+        """Raise KeystoreError unless a new identity can have this name."""
         for kind in ("hot", "cold"):
             file = self.path(name, kind)
             if file.exists():
                 raise KeystoreError(f"{file} already exists; choose a name other than {name!r}")
-        return self.complete(name, password, light=light)
 
     def complete(self, name: str, password: str, *, light: bool = False) -> Identity:
         """Create an identity's missing keys, for example after a crash. The password must decrypt its cold key."""
-        if not password:
-            raise KeystoreError("the password is empty; choose one, because it protects your funds")
+        _require_password(password)
         cold = self.path(name, "cold")
         hot = self.path(name, "hot")
         if cold.exists() or hot.exists():
@@ -190,12 +209,35 @@ class Keystore:
 
 
 def _write_new_key(file: Path, password: str, *, light: bool) -> None:
+    secret = (1 + secrets.randbelow(CURVE_ORDER - 1)).to_bytes(32)  # A key is from 1 to the order minus 1.
+    _write_key(file, secret, password, light=light)
+
+
+def _write_key(file: Path, secret: bytes, password: str, *, light: bool) -> None:
     from eth_keyfile.keyfile import create_keyfile_json
 
-    secret = (1 + secrets.randbelow(CURVE_ORDER - 1)).to_bytes(32)  # A key is from 1 to the order minus 1.
     iterations = SCRYPT_N_LIGHT if light else SCRYPT_N
     content = create_keyfile_json(secret, password.encode("utf-8"), kdf="scrypt", iterations=iterations)
-    write_atomically(file, json.dumps(content))
+    # Another command may have taken the name during the slow encryption.
+    with lock_file(file.parent / ".lock"):
+        if file.exists():
+            raise KeystoreError(f"{file} already exists; choose another name")
+        write_atomically(file, json.dumps(content))
+
+
+def _parse_private_key(text: str) -> bytes:
+    digits = text.strip().lower().removeprefix("0x")
+    if not re.fullmatch(r"[0-9a-f]{64}", digits) or not 0 < int(digits, 16) < CURVE_ORDER:
+        raise KeystoreError(
+            "that is no private key of 64 hexadecimal digits; export the account's key from your wallet, "
+            "and not its address or its recovery phrase"
+        )
+    return bytes.fromhex(digits)
+
+
+def _require_password(password: str) -> None:
+    if not password:
+        raise KeystoreError("the password is empty; choose one, because it protects your funds")
 
 
 def _parse_address(content: dict[str, Any], file: Path) -> str:
@@ -206,6 +248,8 @@ def _parse_address(content: dict[str, Any], file: Path) -> str:
 
 
 def _require_name(name: str) -> str:
+    if len(name) >= 64:  # It may be a private key or a recovery phrase, so the message must not repeat it.
+        raise KeystoreError("a key's name has at most 32 characters; give a name such as wallet, and never the key")
     if not NAME_PATTERN.fullmatch(name):
         raise KeystoreError(f"{name!r} is not a key name: 1 to 32 lower-case letters, digits, dashes or underscores")
     return name

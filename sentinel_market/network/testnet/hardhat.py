@@ -5,11 +5,12 @@ It mines a block each second, and one at once for each transaction. Its state is
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.testnet.process import HOST, ServerProcess, reserve_port, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.testnet.tools import ensure_tools, find_node
 from sentinel_market.utils.errors import ChainUnavailableError, FatalError
 from sentinel_market.utils.settings import environment_without_settings
@@ -44,7 +45,10 @@ class Hardhat:
     """
 
     def __init__(self, *, chain_id: int, log_file: Path) -> None:
-        self._port, self._reservation = reserve_port()
+        # A wallet must reach the node, so it cannot hide on a port that browsers refuse, as Anvil does.
+        # Instead, hardhat.config.js refuses the requests of web pages.
+        with socket.create_server((HOST, 0)) as probe:
+            self._port: int = probe.getsockname()[1]
         self._chain_id = chain_id
         self._log_file = log_file
         self._child: ServerProcess | None = None
@@ -71,4 +75,3 @@ class Hardhat:
         """Stop the node, which discards the chain."""
         if self._child is not None:
             self._child.stop()
-        self._reservation.close()

@@ -16,7 +16,7 @@ from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
 
 HOST: Final = "127.0.0.1"
 BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10080)
-"""A chain node listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
+"""Anvil listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
 
 On another port, any web page that is open on this machine could send it commands.
 """

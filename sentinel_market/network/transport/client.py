@@ -65,7 +65,7 @@ _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
 """The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
 _COPY_SECONDS: Final = 600
-"""The extra timeout of a request for which the store copies a checkpoint."""
+"""The extra timeout of a request for which the coordinator reads all records of an earlier job."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
@@ -265,7 +265,7 @@ class CoordinatorClient:
         """Upload the job file that the job's terms name.
 
         Args:
-            start_from: The id of a job from which the coordinator first copies the starting checkpoint.
+            start_from: The id of a job from which the coordinator copies the start after the acceptance.
         """
         query = f"?start_from={start_from}" if start_from else ""
         wait = _COPY_SECONDS if start_from else 0

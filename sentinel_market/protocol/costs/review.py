@@ -1,8 +1,8 @@
 """Compares the prices of a pool's job with the network's, and sets the smallest pledge. Amounts are in base units.
 
-An organizer who is also a worker gains from high prices. So the comparison uses nothing that an organizer controls:
-neither the times that the job file plans, nor the listings of workers, which anybody can send. It takes the median
-price and speed of the admitted verifiers, and counts only the computation. All functions are pure, and need no torch.
+An organizer who is also a worker gains from high prices. So a step's usual time comes neither from the times that the
+job file plans, nor from the listings of workers, which anybody can send. It follows from the recipe, at the median
+price and speed of the admitted verifiers. All functions are pure, and need no torch.
 """
 
 from __future__ import annotations
@@ -22,10 +22,24 @@ from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.pool import MAX_BACKERS, Pool
 
 HIGH_RATIO: Final = 4
-"""A price is high if it exceeds the usual price by this factor. Default swarms reach 3, as they pay for waits."""
+"""A price is high if it exceeds the usual price by this factor. That leaves room for slower machines."""
 _NEGLIGIBLE_PARTS: Final = 50
 """A price is never called high if the total overpayment is at most the pool's target divided by this number."""
 _MIN_STEP_SECONDS: Final = 0.25
+_MIN_CHECK_SECONDS: Final = 0.75
+"""A quote pays a verifier at least this long for each update: a quarter of the shortest planned step."""
+_ROUND_SECONDS: Final = 20
+"""The shortest default round of a swarm, with its record."""
+_EXCHANGE_SECONDS_PER_PARAMETER: Final = 3.5e-7
+"""The time to upload 4 bits at 20 Mbit/s, to merge them, and to download and apply the merged update."""
+_RECEIVING_SECONDS_PER_PARAMETER: Final = 6e-9
+"""Each replica adds this to a round: a verifier downloads 4 bits at 1 Gbit/s, and adds them to the mean."""
+_UPLOAD_SECONDS_PER_PARAMETER: Final = 1e-7
+"""A single replica uploads at least 2 bits at 20 Mbit/s, while it computes its next step."""
+_SHORT_RUN_STEPS: Final = 50
+"""However little it computes, a single replica has about this many steps by default."""
+_SHORT_RUN_ROUNDS: Final = 12
+"""However little it computes, a swarm has about this many rounds by default."""
 _START_STEPS: Final = 10
 """A verifier's first evaluation and its qualifying steps count as this many steps."""
 _DOWNLOAD_SECONDS: Final = 10 * 86_400
@@ -90,21 +104,44 @@ def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price:
     """Return a worker's price of a step, a verifier's, and the start fee, at the speed and price of a listing."""
     # A mixed job pays its workers for the faster class, and its verifiers for the slower one.
     class_seconds = [_compute_seconds(in_class, listing.machine) for in_class in spec.by_class]
+    waiting = _waiting_seconds(spec, min(class_seconds))
     seconds = class_seconds[-1]
     hourly_price = listing.hourly_price
     num_verifiers = len(terms.verifiers)
     # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
     busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
+    busy_seconds += waiting / spec.min_replicas / 2  # It merges for only a part of the wait.
+    busy_seconds = max(busy_seconds, _MIN_CHECK_SECONDS / spec.training.local_steps)
     start_seconds = _START_STEPS * seconds * terms.stages
     return (
-        step_price(hourly_price, min(class_seconds)),
+        step_price(hourly_price, min(class_seconds) + waiting),
         fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds),
         fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds),
     )
 
 
+def _waiting_seconds(spec: JobSpec, compute_seconds: float) -> float:
+    """Return a step's share of the time in which a worker waits for transfers and records.
+
+    An organizer could multiply the waits with needlessly short rounds. So beyond the rounds of a short run, they count
+    for no more than the computation.
+    """
+    training = spec.training
+    replicas = spec.parallelism.replicas
+    num_trained = spec.model.trained_in_stage(spec.parallelism.stages)
+    if spec.is_swarm:
+        parameter_seconds = _EXCHANGE_SECONDS_PER_PARAMETER + replicas * _RECEIVING_SECONDS_PER_PARAMETER
+        update_wait = _ROUND_SECONDS + num_trained * parameter_seconds
+        short_run_wait = _SHORT_RUN_ROUNDS * replicas * update_wait
+    else:
+        update_wait = max(0.0, num_trained * _UPLOAD_SECONDS_PER_PARAMETER - compute_seconds)
+        short_run_wait = _SHORT_RUN_STEPS * update_wait
+    limit = max(compute_seconds, short_run_wait / training.steps)
+    return min(update_wait / training.local_steps, limit)
+
+
 def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a machine computes a step of one stage, in a job of one class."""
+    """Return how long a machine computes a step of one stage with its optimizer, in a job of one class."""
     training, seq_len = spec.training, spec.model.seq_len
     workload = Workload(
         model=spec.model,
@@ -115,9 +152,12 @@ def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
         objective=training.objective,
         uses_reference_model=training.uses_reference_model,
         microbatch_size=training.batch_size,
+        local_steps=training.local_steps,
+        inner_optimizer=training.optimizer,
         portable=spec.compute_class.is_portable and machine.portable_flops > 0,
     )
-    return max(_MIN_STEP_SECONDS, workload.compute_seconds(training.batch_size))
+    optimizing = workload.inner_seconds(machine) if training.has_local_steps else workload.optimizer_seconds()
+    return max(_MIN_STEP_SECONDS, workload.compute_seconds(training.batch_size) + optimizing)
 
 
 def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int, storage_price: int) -> int:
@@ -130,3 +170,15 @@ def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int,
     income = terms.storage_fee + coordinator_fee(terms.price * terms.steps * terms.stages, fee_bps)
     paying_pledge = fees.divide_up(download_cost * target, max(1, income))
     return min(target, max(paying_pledge, fees.divide_up(target, MAX_BACKERS)))
+
+
+def list_price_warnings(prices: Sequence[PriceComparison]) -> list[str]:
+    """Return what the command and the page say of these prices before a pledge."""
+    if not prices:
+        return ["No verifier is online, so the prices cannot be compared with the network's."]
+    return [
+        f"The budget for the {price.name} is over {HIGH_RATIO} times the network's price. "
+        "The job either pays mostly for waiting, or overpays machines that may be the organizer's."
+        for price in prices
+        if price.is_high
+    ]

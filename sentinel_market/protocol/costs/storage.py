@@ -36,7 +36,7 @@ KEEP_RESULT_SECONDS: Final = 30 * 86_400
 PLANNED_DROPS: Final = 4
 """The plan allows each stage to lose all its unrecorded work this many times, through a drop or a restart."""
 _MESSAGES_PER_ROUND: Final = 16
-"""A verifier's all-clears, votes, cut, findings, reports and validation losses in one round."""
+"""A verifier's all-clears, votes, cut, findings, reports, validation losses and generated texts in one round."""
 _LEFT_OUT_UPDATES: Final = 3
 """The left-out updates that a verifier keeps, to tell whether the job is damaged."""
 _SWARM_WINDOW: Final = 2

@@ -6,13 +6,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.estimates.memory import choose_memory_plan
+from sentinel_market.node.estimates.machines import worker_seconds
+from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.node.estimates.traffic import estimate_traffic
 from sentinel_market.protocol.costs.review import choose_min_pledge
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, MAX_SOURCE_LENGTH, MAX_SOURCES, POSTING_SECONDS, Proposal
+from sentinel_market.protocol.pool import (
+    MAX_ABOUT_LENGTH,
+    MAX_SOURCE_LENGTH,
+    MAX_SOURCES,
+    POSTING_SECONDS,
+    Proposal,
+    WorkerEstimate,
+)
 from sentinel_market.submitter.quoting.pricing import total_cost
-from sentinel_market.submitter.quoting.request import JobRequest
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.utils.errors import ConfigError
@@ -48,8 +58,9 @@ class PoolPlan:
         ]
 
 
-def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSources, tokenizer: bytes) -> PoolPlan:
+def plan_pool(request: JobRequest, plan: JobPlan, terms: Terms, *, source: RunSources, tokenizer: bytes) -> PoolPlan:
     """Return the pool of a request with the option `crowdfund`. Raises ConfigError."""
+    spec = plan.spec
     options = request.options
     market = request.market
     if market.is_model_private:
@@ -63,12 +74,37 @@ def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSo
         raise ConfigError(f"--crowdfund is {options.crowdfund}; this network takes at most {longest}")
     target = total_cost(terms, terms.price, market.fee_bps)
     return PoolPlan(
-        proposal=Proposal(title=options.title, about=_read_about(options.about), sources=_name_sources(source)),
+        proposal=Proposal(
+            title=options.title,
+            about=_read_about(options.about),
+            sources=_name_sources(source),
+            worker=estimate_worker(plan),
+            model_repo=options.model_repo,
+        ),
         seconds=seconds,
         min_pledge=choose_min_pledge(
             spec, terms, target=target, fee_bps=market.fee_bps, storage_price=market.storage_price
         ),
         tokenizer=tokenizer,
+    )
+
+
+def estimate_worker(plan: JobPlan) -> WorkerEstimate:
+    """Return the least memory that holds a job in any of its classes, and the pace and traffic of its usual worker."""
+    spec = plan.spec
+    machine = plan.workload.worker
+    in_class = spec.by_class[-1]  # The portable class of a mixed job needs more memory than the native one.
+    plans = list_memory_plans(in_class, on_gpu=in_class.compute_class.kind != "cpu", is_verifier=False)
+    smallest = choose_memory_plan(plans)
+    traffic = estimate_traffic(spec, plan.workload).worker
+    days = max(1.0, plan.seconds / _UNIT_SECONDS["d"])
+    return WorkerEstimate(
+        gpu_bytes=smallest.device_bytes,
+        host_bytes=smallest.host_bytes,
+        daily_down=round(traffic.down / days),
+        daily_up=round(traffic.up / days),
+        device=machine.device,
+        step_ms=round(1000 * worker_seconds(spec, machine)),
     )
 
 

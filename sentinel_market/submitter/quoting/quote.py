@@ -146,7 +146,7 @@ def make_quote(
         section = TokenizerSection(digest=digest_blob(tokenizer), size=len(tokenizer))
         plan = replace(plan, spec=replace(plan.spec, tokenizer=section))
     terms = plan_terms(plan, options, market)
-    pool = plan_pool(request, plan.spec, terms, source=run.source, tokenizer=tokenizer) if tokenizer else None
+    pool = plan_pool(request, plan, terms, source=run.source, tokenizer=tokenizer) if tokenizer else None
 
     warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market), *check_samples(plan.spec)]
     job = earlier.job if earlier else None

@@ -143,7 +143,7 @@ def _settings(record: RunRecord) -> dict[str, object]:
     if adapter:
         name = Path(adapter).name if Path(adapter).is_absolute() else adapter
         rows["started from the adapter"] = _escape_markup(name)
-    if spec.start.steps:
+    if spec.start.steps and "steps" not in record.provenance:  # A run of several jobs states all its steps there.
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.step_size

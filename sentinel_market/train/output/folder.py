@@ -36,7 +36,7 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.output.blobs import read_trained
 from sentinel_market.train.output.card import model_card
-from sentinel_market.train.output.curve import curve_csv, read_curves
+from sentinel_market.train.output.curve import CurvePoint, curve_csv, read_curves
 from sentinel_market.train.output.record import (
     RECORD_FILE,
     SAMPLES_FILE,
@@ -130,16 +130,24 @@ def atomic_folder(folder: Path) -> Iterator[Path]:
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetrics], *, base_folder: Path) -> None:
+def write_result(
+    folder: Path,
+    record: RunRecord,
+    metrics: Mapping[int, StepMetrics],
+    *,
+    base_folder: Path,
+    earlier_curves: Mapping[CurvePoint, float] | None = None,
+) -> None:
     """Write the files of a result into a folder that has the blobs of its checkpoint.
 
     Args:
         metrics: The metrics of each step, by its zero-based index in this run.
         base_folder: The folder of the base model's tokenizer, from `prepare_base`.
+        earlier_curves: The points that lead up to the run's start, if its CSV is to have them.
     """
     record = record.model_copy(update={"warnings": list_result_warnings(record, metrics)})
     name = record.spec.training.main_metric
-    curves = read_curves(record.spec, metrics, record.validation)
+    curves = dict(earlier_curves or {}) | read_curves(record.spec, metrics, record.validation)
     (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     write_model(folder, record, read_trained(folder, record))

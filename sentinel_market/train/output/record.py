@@ -140,7 +140,7 @@ class RunRecord(BaseModel):
         best_steps: The steps of the checkpoint in the subfolder `best`, if there is one.
         continues_from_best: Whether this checkpoint is not to be trusted, so that a continued run takes `best`.
         merged: Whether the adapter is merged into the base model.
-        provenance: More rows for the table of the model card, by title.
+        provenance: More rows for the table of the model card, by title. They replace rows with the same title.
         warnings: The sentences that a user must read before using the model.
         code: The versions of this package and of the libraries that compute.
         files: The BLAKE3 digest of each other file, by its path in the folder.

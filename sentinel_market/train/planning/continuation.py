@@ -20,7 +20,6 @@ from sentinel_market.engine.compute.device import list_devices
 from sentinel_market.engine.config.fields import DATA, get_options, validate_values
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
-from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.shards import has_local_shards
 from sentinel_market.engine.models.architecture import normalize_architecture
 from sentinel_market.engine.steps.inputs import read_corpus, training_config
@@ -367,7 +366,7 @@ def _plan_schedule(
     if "learning_rate" in changes:
         values["min_learning_rate"] = changes.get("min_learning_rate")  # Its default follows the new peak.
     else:
-        values["learning_rate"] = _current_peak(config, start)
+        values["learning_rate"] = config.peak_after(start.steps)
         if not values["learning_rate"]:
             raise ConfigError("the run's learning rate has decayed to 0; give a new --learning-rate")
     return values, replace(start, earliest_decay=start.steps)
@@ -382,12 +381,4 @@ def _has_new_rate(earlier: EarlierRun, options: TrainOptions, start: StartSectio
         return True
     if start.earliest_decay < start.steps:  # The schedule goes on unchanged.
         return False
-    return options.learning_rate != _current_peak(config, start)
-
-
-def _current_peak(config: TrainingConfig, start: StartSection) -> float:
-    """Return the rate of the last step before `start`. During the warm-up, return the peak to which it leads."""
-    if start.steps <= config.warmup_steps:
-        return config.learning_rate
-    last_rate = config.learning_rate_at(start.steps - config.steps_before - 1)
-    return max(last_rate, config.min_learning_rate)  # Rounding can put the last rate just below the minimum.
+    return options.learning_rate != config.peak_after(start.steps)

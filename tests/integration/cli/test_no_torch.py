@@ -83,6 +83,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
     rest = {
         "key new alice --light": 0,
+        "key import alice": 2,  # The name is taken.
         "key list": 0,
         "network faucet alice": 0,
         "network status": 0,

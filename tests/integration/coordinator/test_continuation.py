@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock, patch
 
 import pytest
 
+from sentinel_market.coordinator.services import retention
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.utils.blobs import digest_blob
 from testbed.localnet import Party
-from testbed.small_job import DATA, make_spec
-from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file
+from testbed.small_job import make_spec
+from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
+from tests.support.open_runs import TOKENIZER, open_pool, pledge
+from verifier.jobs.pools import require_proposed_run
 
 pytestmark = pytest.mark.chain
 STATE_BYTES = 9 << 20
@@ -50,15 +55,20 @@ class Earlier:
         assert self.server.client(sender).get_job_file(job.read()) is None
 
 
+def wait_for_copies(server: Server) -> None:
+    wait_until(lambda: not server.running.app.state.coordinator.database.jobs.list_pending_copies())
+
+
 def test_a_copy_can_be_repeated_and_outlives_the_earlier_job(parties: Parties, server: Server) -> None:
     earlier = Earlier(parties, server, STATE_BYTES)
     earlier.pay()
     job, worker = earlier.post_next(), parties.workers[1]
 
     assert [earlier.copy(job), earlier.copy(job)] == [200, 200]
+    job.accept()
+    wait_for_copies(server)
     server.running.app.state.coordinator.blobs.store.delete_job(earlier.job.id)
 
-    job.accept()
     job.claim(worker, 0)
     for blob in earlier.blobs:
         assert server.client(worker).get_blob(job.id, digest_blob(blob), max_bytes=STATE_BYTES) == blob
@@ -75,7 +85,9 @@ def test_the_last_merged_update_is_readable_if_it_was_copied(parties: Parties, s
     earlier.pay()
     job, worker = earlier.post_next(), parties.workers[1]
     assert earlier.copy(job) == 200
+    verifier.put_blob(earlier.job.id, b"update")  # Only what was there at the request is copied.
     job.accept()
+    wait_for_copies(server)
     job.close_round(checkpoint=earlier.checkpoint, roster=[job.claim(worker, 0)])
     if not is_copied:  # The manifest names unpaid work of the new job.
         verifier.put_blob(job.id, b"update")
@@ -123,30 +135,61 @@ def test_a_checkpoint_that_is_not_stored_is_a_final_refusal(parties: Parties, se
     earlier.assert_refused(earlier.post_next(), parties.submitter, 410)
 
 
-def test_a_copy_may_exceed_the_quota_of_unaccepted_jobs_once(
+def test_verifiers_read_a_start_before_the_acceptance_and_a_rejected_job_stores_nothing(
     parties: Parties, start_server: Callable[..., Server]
 ) -> None:
-    server = start_server(max_unaccepted_job_bytes=STATE_BYTES // 2, max_unaccepted_account_bytes=STATE_BYTES // 2)
-    earlier = Earlier(parties, server, STATE_BYTES)
+    server = start_server(max_unaccepted_job_bytes=STATE_BYTES // 2, max_unaccepted_bytes=STATE_BYTES // 2)
+    earlier, verifier = Earlier(parties, server, STATE_BYTES), server.client(parties.verifiers[0])
     earlier.pay()
-    first, second = earlier.post_next(), earlier.post_next()
-    server.client(parties.submitter).put_blob(first.id, DATA)
+    unpaid = verifier.put_blob(earlier.job.id, b"unpaid")
+    job = earlier.post_next()
+    assert earlier.copy(job) == 200
 
-    assert earlier.copy(first) == 200
-    earlier.assert_refused(second, parties.submitter, 413)
+    for blob in earlier.blobs:
+        assert verifier.get_blob(job.id, digest_blob(blob), max_bytes=STATE_BYTES) == blob
+    assert server.client(parties.submitter).get_blob(job.id, unpaid, max_bytes=99) is None
+    coordinator = server.running.app.state.coordinator
+    assert retention._list_kept_checkpoints(coordinator, earlier.job.read()) == {earlier.checkpoint}
+
+    with patch.object(coordinator.blobs.store, "copy") as copy:
+        parties.net.advance_time(parties.net.reader.deployment.acceptance_period)
+        wait_for_copies(server)
+    assert not copy.called
+    assert not verifier.has_blob(job.id, earlier.checkpoint)
 
 
-def test_a_large_copy_does_not_block_the_uploads_of_others(
-    parties: Parties, start_server: Callable[..., Server], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sentinel_market.coordinator.database.usage._SMALL_JOB_BYTES", 0)
-    server = start_server(max_unaccepted_job_bytes=STATE_BYTES // 4, max_unaccepted_bytes=STATE_BYTES // 2)
-    earlier = Earlier(parties, server, STATE_BYTES)
-    earlier.pay()
-    assert earlier.copy(earlier.post_next()) == 200
+def test_a_successor_keeps_its_pools_storage_fee_and_backers_read_both_jobs(parties: Parties, server: Server) -> None:
+    net, backer, organizer = parties.net, parties.outsider, server.client(parties.submitter)
+    pools = parties.submitter.cold_chain.pools
+    spec = replace(make_spec(model=LARGE_MODEL), tokenizer=TOKENIZER)
+    number = open_pool(net, parties.submitter, parties.verifiers, spec=spec, stake=net.reader.deployment.min_stake)
+    pledge(backer, number, pools.get_pool(number).target)
+    first = PostedJob(parties, pools.post_job(number), spec)
+    high_fee = patch("sentinel_market.coordinator.services.jobs.storage_fee", return_value=10**30)
+    with high_fee:
+        assert get_status(organizer.put_job_file, first.id, spec.to_bytes()) == 402
+    organizer.put_job_file(first.id, spec.to_bytes())
+    first.accept()
+    lease = first.claim(parties.workers[0], 0)
+    first.close_round(roster=[lease])
+    checkpoint, stage = server.put_checkpoint(parties.verifiers[0], first)
+    first.close_round(checkpoint=checkpoint, cursor=1, roster=[lease], last=True)
 
-    other = parties.net.party()
-    server.client(other).put_blob(parties.post_job(other, accept=False).id, DATA)
+    _, steps = pools.quote_successor(number, len(parties.verifiers))
+    successor = derive_successor(spec, spec, net.reader.market.newest_record(first.read()), steps=steps)
+    terms = replace(pools.get_pool(number).terms, job_file=successor.digest(), steps=steps)
+    second = PostedJob(parties, pools.post_successor(number, terms), successor)
+    with high_fee:
+        organizer.put_job_file(second.id, successor.to_bytes(), first.id)
+    stranger = Mock(chain=parties.judge.chain, coordinator=server.client(parties.judge))
+    assert require_proposed_run(stranger, pools.get_pool(number), successor) == spec
+    second.accept()
+    wait_for_copies(server)
+
+    for job in (first, second):
+        assert server.client(backer).get_blob(job.id, stage, max_bytes=999)
+    # The successor has no step, so its start is the run's result.
+    assert stage in retention._list_results(server.running.app.state.coordinator, second.read(), "0" * 64, digests=[])
 
 
 def test_a_copy_must_fit_the_storage_that_the_job_pays_for(parties: Parties, server: Server) -> None:

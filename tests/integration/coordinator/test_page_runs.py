@@ -10,9 +10,14 @@ from typing import Any
 import pytest
 
 from sentinel_market.coordinator.page import runs
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.pools import Pools
-from sentinel_market.protocol.pool import BACKER_LIMITS, POSTING_SECONDS
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.messages import GenerationMessage
+from sentinel_market.protocol.pool import BACKER_LIMITS, POSTING_SECONDS, Proposal, WorkerEstimate
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from testbed.coordinator import RunningCoordinator
 from testbed.localnet import UNIT, LocalNet
@@ -87,6 +92,75 @@ def test_a_run_is_shown_from_its_funding_to_its_model(parties: Parties, server: 
     assert fetch(server, "runs/2").status_code == fetch(server, f"runs/{2**70}").status_code == 404
 
 
+def test_successors_are_one_run_without_their_discarded_steps(parties: Parties, server: Server) -> None:
+    organizer, worker = parties.submitter, parties.workers[0]
+    number, pools = open_run(parties, 10 * UNIT), organizer.cold_chain.pools
+
+    def train(job_id: str, spec: JobSpec, losses: dict[int, int]) -> None:
+        """Record each step count with a checkpoint that is named after its loss, and end the job early."""
+        job = PostedJob(parties, job_id, spec)
+        with CoordinatorClient(server.url, server.domain, organizer.cold_key, account=job.read().submitter) as client:
+            client.put_job_file(job_id, spec.to_bytes())
+        job.accept()
+        roster = [job.claim(worker, 0)]
+        for steps, loss in losses.items():
+            checkpoint = f"{loss:064}"
+            job.close_round(cursor=steps, roster=roster, checkpoint=checkpoint, last=steps == max(losses))
+            server.post(parties.verifiers[0], job.validation(checkpoint, steps, loss * 10**6))
+            if spec is SPEC:
+                server.post(parties.verifiers[0], GenerationMessage(job=job_id, steps=steps, completions=("",) * 3))
+
+    def post_successor(first_step: int, loss: int) -> tuple[str, JobSpec]:
+        _, steps = pools.quote_successor(number, 1)
+        start = SPEC.checkpoint_after([first_step], f"{loss:064}")
+        spec = replace(SPEC, start=start, training=replace(SPEC.training, steps=steps))
+        terms = replace(pools.get_pool(number).terms, job_file=spec.digest(), steps=steps)
+        return pools.post_successor(number, terms), spec
+
+    train(pools.post_job(number), SPEC, {2: 5, 4: 4, 6: 9})
+    view = get_json(server, f"runs/{number}")
+    assert view["summary"]["state"] == "interrupted"
+    assert view["waits_until"] == pools.get_pool(number).continuing_ends_at
+    train(*post_successor(2, 5), {2: 7})
+    assert get_json(server, f"runs/{number}")["curves"]["validation_curve"] == [[2, 5], [4, 7]]
+    train(*post_successor(4, 4), {3: 3})  # Both jobs have trained step 4, and this checkpoint is the first one's.
+    post_successor(7, 3)
+    parties.net.advance_time(2 * 3600)  # Nobody has accepted it.
+
+    view = get_json(server, f"runs/{number}")
+    assert [(job["first_step"], job["kept_steps"]) for job in view["jobs"]] == [(0, 4), (2, 0), (4, 3)]
+    assert (view["curves"]["validation_curve"], view["curves"]["restarts"]) == ([[2, 5], [4, 4], [7, 3]], [[4, 4]])
+    assert (view["summary"]["trained_steps"], view["summary"]["loss"], view["checkpoint"]) == (7, 3, f"{3:064}")
+    assert view["workers"] == [{"account": worker.account, "steps": 11, "earned": "1.10 TEST"}]
+    assert (view["samples"]["job"], view["samples"]["steps"]) == (1, 4)
+    assert view["pay"]["released"] == {"amount": "1.10 TEST", "steps": 11}
+    assert dict(view["books"])["Unspent"] == show_amount(pools.quote_successor(number, 1)[0])
+
+
+def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties: Parties, server: Server) -> None:
+    sizes = {"gpu_bytes": 0, "host_bytes": 4 * 10**9, "daily_down": 2 * 10**9, "daily_up": 10**9}
+    proposal = Proposal(title="Tales", worker=WorkerEstimate(**sizes, device="CPU", step_ms=36_000))
+    number = open_run(parties, 10 * UNIT, proposal=proposal)
+    view = get_json(server, f"runs/{number}")
+    needs = dict(view["needs"])
+    assert f"of width {SPEC.model.dim}, " in view["summary"]["plan"]["architecture"]
+    assert (needs["RAM"], needs["Traffic"]) == ("4.0 GB free", "2.0 GB down and 1.0 GB up a day")
+    assert needs["Pay"] == "0.10 TEST for a step, or about 10.00 TEST an hour on CPU"
+    assert view["samples"] is None
+
+    verifier, worker = parties.verifiers[0], parties.workers[0]
+    job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
+    job.accept()
+    job.close_round(cursor=8, roster=[job.claim(worker, 0)])
+    with pytest.raises(CoordinatorUnavailableError, match="may not sign"):
+        server.post(worker, GenerationMessage(job=job.id, steps=8, completions=("forged",) * 3))
+    for steps in (8, 4, 9):  # No record has nine steps.
+        server.post(verifier, GenerationMessage(job=job.id, steps=steps, completions=(f" {steps} é",) * 3))
+    samples = get_json(server, f"runs/{number}")["samples"]
+    assert (samples["steps"], samples["verifier"]) == (8, verifier.account)
+    assert samples["texts"][0] == {"prompt": "The", "completion": " 8 é"}
+
+
 def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> None:
     verifier = parties.verifiers[0]
     number = open_run(parties, storage_fee=5 * UNIT, price=10**6)
@@ -98,11 +172,15 @@ def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> N
     usual = show_amount(0)
     assert prices["storage fee"] == {"offered": "5.00 TEST", "usual": usual, "is_high": True, "is_refundable": True}
     assert (prices["workers"]["is_high"], prices["workers"]["is_refundable"]) == (False, True)
-    assert view["limits"] == list(BACKER_LIMITS)
+    assert view["limits"][:-1] == list(BACKER_LIMITS)
+    assert any("storage fee" in warning for warning in view["warnings"])
 
 
 def test_a_pool_that_nobody_should_fund_is_not_listed_and_says_why(parties: Parties, server: Server) -> None:
+    gpu = ComputeClass(id="5d" * 32, name="A card", kind="cuda")
+    swarm = replace(make_spec(replicas=2), tokenizer=TOKENIZER, compute_class=gpu)
     problems = {
+        open_run(parties, UNIT, spec=swarm): "does not slash",
         open_run(parties, UNIT, spec=make_spec()): "tokenizer",
         open_run(parties, UNIT, job_file="11" * 32): "another job file",
         open_run(parties, UNIT, spec=replace(SPEC, version=PROTOCOL_VERSION - 1)): f"version {PROTOCOL_VERSION - 1}",

@@ -6,11 +6,13 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.launch import run_network
 from sentinel_market.network.join import join_network
+from sentinel_market.network.testnet.process import BLOCKED_PORTS
 from sentinel_market.utils.errors import ConfigError, FatalError
 from sentinel_market.utils.settings import Settings
 from testbed.local_chain import LocalChain
@@ -35,6 +37,14 @@ def test_each_start_makes_a_new_network_that_the_old_members_can_join(
     folder = NetworkFolder.in_home(operator)
     with run_network(operator, None, options) as running:
         assert LocalChain([running.node.url]).accounts == []
+        # A wallet can reach the node, and a web page cannot.
+        assert httpx.URL(running.node.url).port not in BLOCKED_PORTS
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId"}
+        for origin, status in {"chrome-extension://a": 200, "http://chrome-extension": 403, "null": 403}.items():
+            response = httpx.post(
+                running.node.url, json=request, headers={"Origin": origin}, trust_env=False, timeout=60
+            )
+            assert response.status_code == status
         first = join_network(member, folder.read_join_line())
         shutil.copytree(operator.home, tmp_path / "killed", symlinks=True)
     assert not operator.network_file.is_symlink()

@@ -56,6 +56,7 @@ def leave_and_claim(market: Market, job_id: str, attacker: Party) -> None:
         first = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
         presence.set("working")
         market.wait_until(lambda: any(seen.status.awaited for seen in presence.statuses))
+        market.net.advance_time(market.chain.deployment.min_hold_period)
         attacker.chain.market.leave_slot(job_id, first)
         second = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
     wait_for_drop(market, job_id, first)

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import axe from "axe-core";
 import { chromium } from "playwright-core";
+import { TestWallet } from "./wallet.mjs";
 
 const SCREENS = { desktop: { width: 1280, height: 800 }, phone: { width: 360, height: 740 } };
 
@@ -11,6 +12,7 @@ const context = await browser.newContext({ permissions: ["clipboard-read", "clip
 const page = await context.newPage();
 page.setDefaultTimeout(180_000); // A slash needs a second verifier to start torch, which is slow on a loaded machine.
 let origin = "";
+let wallet = null;
 let problems = [];
 page.on("pageerror", (error) => problems.push(error.message));
 page.on("console", (message) => ["error", "warning"].includes(message.type()) && problems.push(message.text()));
@@ -54,6 +56,37 @@ const actions = {
 
   async clickButton(name) {
     await page.getByRole("button", { name }).click();
+  },
+
+  async assertLink(name, url) {
+    assert.equal(await page.getByRole("link", { name }).getAttribute("href"), url);
+  },
+
+  async installWallet(key, names) {
+    wallet = new TestWallet(key);
+    await wallet.install(page, names);
+  },
+
+  addNode(chainId, url) {
+    wallet.nodes.set(chainId, url);
+  },
+
+  chooseChain(chainId) {
+    wallet.chainId = chainId;
+  },
+
+  async pledge(amount) {
+    await page.getByLabel("Amount").fill(amount);
+    await page.getByRole("button", { name: "Pledge TEST" }).click();
+  },
+
+  async expectTransaction(to, data) {
+    const { request } = await wallet.waitForPrompt();
+    assert.deepEqual([request.to, request.data, request.value], [to.toLowerCase(), data, undefined]);
+  },
+
+  async decide(isConfirmed) {
+    (await wallet.waitForPrompt()).decide(isConfirmed);
   },
 
   /** Choose an option, and wait for the chart that it names. */

@@ -24,11 +24,20 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import M, ReportMessage, Signed, ValidationLossMessage, VoteMessage, sign_message
-from sentinel_market.protocol.pool import Proposal
+from sentinel_market.protocol.messages import (
+    GenerationMessage,
+    M,
+    ReportMessage,
+    Signed,
+    ValidationLossMessage,
+    VoteMessage,
+    sign_message,
+)
+from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS, Proposal
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
+from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import accept_job, make_report, send_record, settle_sample, slash
@@ -104,9 +113,9 @@ def market(tmp_path: Path) -> Iterator[Market]:
         yield running
 
 
-def share_network(market: Market) -> str:
+def share_network(market: Market, *, temporary: bool = False) -> str:
     """Replace the coordinator by one that has a faucet, and return its join line."""
-    network = replace(market.net.network, faucet=True)
+    network = replace(market.net.network, faucet=True, temporary=temporary, slashing_classes=(GPU_CLASS.id,))
     market.client.close()
     market.coordinator.stop()
     market.coordinator = RunningCoordinator(network, market.directory / "shared")
@@ -340,19 +349,21 @@ def model_loss(steps: int) -> int:
     return round(2.4e6 + 1.2e8 / steps**0.5)
 
 
-def play_rounds(market: Market, job_id: str, verifier: Party, holders: dict[LeaseId, Party]) -> None:
+def play_rounds(
+    market: Market, job_id: str, verifier: Party, holders: dict[LeaseId, Party], *, spec: JobSpec, rounds: int
+) -> None:
     """Record the rounds of a run's job, in which each worker has its own speed."""
-    spec, record, blob = make_run_spec(), market.records(job_id)[-1], ""
+    record, blob = market.records(job_id)[-1], ""
     for party in holders.values():
         with market.connect(party) as client:
             blob = client.put_blob(job_id, b"blob")
     with market.connect(verifier) as client:
-        for _ in range(13):
+        for _ in range(rounds):
             job = market.job(job_id)
             plan, results = plan_round(job_id, spec, record, job.newest_record), []
             for replica in plan.replicas:
                 (lease,) = replica.members
-                loss = model_loss(job.recorded_steps + 1200) + 20_000 * (job.rounds % 3) - 90_000
+                loss = model_loss(spec.start.steps + job.recorded_steps + 1200) + 20_000 * (job.rounds % 3) - 90_000
                 fields = {"job": job_id, "worker": lease, "blob": blob, "compute_ms": 3_000_000}
                 update = make_update(replica.cursor, loss, replica.replica).model_copy(update=fields)
                 signed = sign_message(holders[lease].key, update)
@@ -365,9 +376,40 @@ def play_rounds(market: Market, job_id: str, verifier: Party, holders: dict[Leas
             send_record(job, record, [verifier])
             if results and job.rounds % 2:
                 steps = market.job(job_id).recorded_steps
-                message = ValidationLossMessage(job=job_id, checkpoint=blob, steps=steps, loss=model_loss(steps))
+                loss = model_loss(spec.start.steps + steps)
+                message = ValidationLossMessage(job=job_id, checkpoint=blob, steps=steps, loss=loss)
                 client.post_message(job_id, sign_message(verifier.key, message).envelope)
         client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
+
+
+def end_early(market: Market, job_id: str, verifier: Party) -> RoundRecord:
+    job = market.job(job_id)
+    last = replace(market.records(job_id)[-1], parent=job.newest_record, work=(), last=True)
+    return send_record(job, last, [verifier])
+
+
+def start_run_job(market: Market, job_id: str, spec: JobSpec, verifier: Party) -> None:
+    key, account = market.submitter.cold_key, market.job(job_id).submitter
+    with CoordinatorClient(market.coordinator.url, market.chain.domain, key, account=account) as client:
+        client.put_job_file(job_id, spec.to_bytes())
+    accept_job(job_id, [verifier])
+
+
+def play_successor(market: Market, start: RoundRecord, verifier: Party) -> RoundRecord:
+    """Continue pool 1 with a job that writes hostile samples and ends early. Return its last record."""
+    pools, first = market.submitter.cold_chain.pools, make_run_spec()
+    _, steps = pools.quote_successor(1, 1)
+    spec = derive_successor(first, first, start, steps=steps, learning_rate=0.0001)
+    job_id = pools.post_successor(1, replace(pools.get_pool(1).terms, job_file=spec.digest(), steps=steps))
+    start_run_job(market, job_id, spec, verifier)
+    worker = market.net.party(32 * STAKE)
+    holders = {worker.chain.market.claim_slot(job_id, slot, worker.account): worker for slot in range(4)}
+    play_rounds(market, job_id, verifier, holders, spec=spec, rounds=4)
+    completions = (f" \u202e{MARKUP} https://evil.example Z" + "\u0301" * 200, "W" * 250 + "\ufdfd" * 50, "\na" * 150)
+    message = GenerationMessage(job=job_id, steps=market.job(job_id).recorded_steps, completions=completions)
+    with market.connect(verifier) as client:
+        client.post_message(job_id, sign_message(verifier.key, message).envelope)
+    return end_early(market, job_id, verifier)
 
 
 def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, browser: Browser) -> None:
@@ -386,8 +428,8 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     about = "A 1B model from scratch, on educational text. The weights are for everybody, under Apache 2.0."
     open_run("Commons 1B: a small open model for schools", about, 50, 25, 40, 10, 30, 60)
     browser.run("open", f"{url}/#/run/1")
-    browser.run("waitForText", "Funding", "fineweb-edu", "Never refunded", "only the computation", "north-lab")
-    browser.run("waitForText", "2 to 16 slots", "Smallest pledge", "Closing time", "no ownership or revenue")
+    browser.run("waitForText", "Funding", "fineweb-edu", "Never refunded", "the usual waits", "north-lab")
+    browser.run("waitForText", "2 to 16 slots", "Smallest pledge", "Closing time", "Traffic", "no ownership or revenue")
     browser.run("checkLayout", "run-funding")
     browser.run("copy", "Copy Pledge", f"sentinel job pledge 1 AMOUNT --network {line}")
     browser.run("copy", "Join as a worker", f"sentinel join {line}")
@@ -395,16 +437,13 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
 
     pledge(workers[-1], 1, 1000 * UNIT)
     job_id = organizer.cold_chain.pools.post_job(1)
-    with CoordinatorClient(
-        url, market.chain.domain, organizer.cold_key, account=market.job(job_id).submitter
-    ) as client:
-        client.put_job_file(job_id, spec.to_bytes())
-    accept_job(job_id, [verifier])
+    start_run_job(market, job_id, spec, verifier)
     holders = {workers[0].chain.market.claim_slot(job_id, 0, workers[0].account): workers[0]}
     browser.run("waitForText", "1 more needed")
     for slot, worker in enumerate(workers[1:], start=1):
         holders[worker.chain.market.claim_slot(job_id, slot, worker.account)] = worker
-    play_rounds(market, job_id, verifier, holders)
+    play_rounds(market, job_id, verifier, holders, spec=spec, rounds=13)
+    browser.run("waitForText", "Time left")
     open_run("A base model for Swahili", "Most open models barely read Swahili. This one learns it first.", 70, 45, 30)
     open_run("Tiny Proofs 1B", "A small model of mathematical text, for research on reasoning.", 35, 20)
     for sample, outcome in enumerate((Outcome.PASSED, Outcome.PASSED, Outcome.FAILED), start=1):
@@ -414,7 +453,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
         signature = verifier.key.sign(bytes.fromhex(market.chain.domain.report_digest(report))).hex()
         message = ReportMessage(job=job_id, report=report, signature=signature)
         client.post_message(job_id, sign_message(verifier.key, message).envelope)
-    browser.run("waitForText", "of 16 slots", "Time left", "old-miner", "Frozen", "overdue audits")
+    browser.run("waitForText", "of 16 slots", "old-miner", "Frozen", "overdue audits")
     browser.run("waitForText", "No judge has ruled on 1 report")
     browser.run("checkLayout", "run", 1)
     browser.run("clickLink", "Job 1")
@@ -424,14 +463,17 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("waitForText", "Open runs", "Tiny Proofs", "Swahili", "from 7 backers")
     browser.run("checkLayout", "market")
 
-    job = market.job(job_id)
-    last = replace(market.records(job_id)[-1], parent=job.newest_record, work=(), last=True)
-    send_record(job, last, [verifier])
-    market.net.advance_time(2 * 86_400)
-    browser.run("clickLink", "Get the model")
+    end_early(market, job_id, verifier)
+    browser.run("clickLink", "See the run")
+    browser.run("waitForText", "Interrupted", "can continue it with the remaining money until")
+    browser.run("assertNoText", "sentinel job refund")
+    last = play_successor(market, market.records(job_id)[10], verifier)
+    market.net.advance_time(MAX_CONTINUING_SECONDS)
     browser.run("waitForText", last.checkpoint, "sentinel job refund 1", "Settling", "no success", "pay is late")
+    browser.run("waitForText", "Jobs of this run", "Continued here", MARKUP, "parameters")
+    browser.run("assertHarmless")
     browser.run("checkLayout", "run-ended", 1)
-    browser.run("copy", "downloads the model", "sentinel job pull 1 run-1")
+    browser.run("copy", "downloads the model", f"sentinel job pull 2 run-1 --network {line}")
     browser.run("search", workers[0].account)
     browser.run("waitForText", "Pay as a worker", "pay is late", "While pay is held")
     browser.run("checkLayout", "account-held", 1)
@@ -439,6 +481,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
 
 
 def test_an_organizers_text_stays_plain_text_in_its_box(market: Market, browser: Browser) -> None:
+    share_network(market)
     verifier = list_gpu(market, GPU_CLASS.name, UNIT // 2, "north-lab", role="verifier")
     spec = make_run_spec()
     spec = replace(spec, model=replace(spec.model, name=MARKUP + "M" * 900))
@@ -454,7 +497,7 @@ def test_an_organizers_text_stays_plain_text_in_its_box(market: Market, browser:
     browser.run("assertHarmless")
     browser.run("checkLayout", "market-hostile-runs")
     browser.run("clickLink", "safegnp.exe")
-    browser.run("waitForText", fake, "far above the network's", "High")
+    browser.run("waitForText", fake, "times the network's price", "High")
     browser.run("assertHarmless")
     browser.run("checkLayout", "run-hostile")
     browser.run("search", "pool 4")

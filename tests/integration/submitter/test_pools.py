@@ -22,7 +22,14 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.pool import POSTING_SECONDS, STALL_SECONDS, Pool, Proposal
+from sentinel_market.protocol.pool import (
+    CONTINUING_SECONDS,
+    MAX_CONTINUING_SECONDS,
+    POSTING_SECONDS,
+    STALL_SECONDS,
+    Pool,
+    Proposal,
+)
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -137,6 +144,7 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
         terms, quote.spec, Proposal(title="Forged"), closes_at=chain.head_time() + DAY, min_pledge=quote.budget
     )
     organizer.market.net.advance_time(3600)
+    client.open_pool(organizer.quote(Options(**OPEN, name="dear", steps=10, price="1")))
     with as_backer(organizer) as account:
         for number, amount, reason in [
             ("1", "1", "is full"),
@@ -145,7 +153,8 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
             ("3", format_amount(read_pool(organizer, 3).min_pledge - 1), "too little"),
             ("3", "many", "not an amount"),
             ("4", "1", "another job file"),
-            ("5", "1", "no pool 5"),
+            ("5", "7", f"send 2 TEST to {account}"),
+            ("6", "1", "no pool 6"),
         ]:
             assert reason in words(sentinel("job", "pledge", number, amount, "--yes", code=2))
             with Client() as backer, pytest.raises(ConfigError, match=reason):
@@ -204,7 +213,7 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
     with as_backer(organizer), Client() as stranger, pytest.raises(ConfigError, match="who posted job 2"):
         stranger.job(2).close()
     with as_backer(organizer):
-        for command in (("pull", "2", "model"), ("watch", "2", "--once"), ("continue", "2", "--dry-run")):
+        for command in (("pull", "2", "model"), ("watch", "2", "--once"), ("continue", "2", "--budget=1")):
             assert "or its backers, can read it" in words(sentinel("job", *command, code=2))
     with patch.dict(os.environ, SENTINEL_HOME=str(Path("empty").absolute()), SENTINEL_NETWORK=str(network_file)):
         assert "set SENTINEL_HOME" in words(sentinel("job", "watch", "2", code=2))
@@ -230,7 +239,7 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
         with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
             client.pool(1).refund()
-        market.net.advance_time(market.chain.deployment.grace_period)
+        market.net.advance_time(market.chain.deployment.grace_period + CONTINUING_SECONDS)
         sentinel("job", "refund", "1")
     spent = market.job(job.id).spent(market.chain.deployment.coordinator_fee_bps)
     assert market.chain.token.balance_of(account) == FUNDS - spent
@@ -250,6 +259,7 @@ def test_a_backer_gets_another_refund_when_held_pay_is_returned(organizer: Submi
     accept_job(job_id, [verifier])
     lease = organizer.worker.chain.market.claim_slot(job_id, 0, organizer.worker.account)
     close_round(job_id, [verifier], lease, 1, last=True)
+    organizer.market.net.advance_time(MAX_CONTINUING_SECONDS)
 
     with as_backer(organizer):
         assert "job refund 1` again" in words(sentinel("job", "refund", "1"))
@@ -268,7 +278,7 @@ def test_an_organizer_who_continues_at_its_own_cost_closes_the_pools_job(organiz
     second = organizer.client.quote_continuation(organizer.client.job(1).fetch_checkpoint())
     assert "job 1 is closed" in words(str(second))
     assert organizer.post(second).number == 2
-    assert read_pool(organizer).state == "ended"
+    assert read_pool(organizer).state == "interrupted"
 
 
 def test_the_organizers_command_ends_when_the_pool_expires(organizer: Submitter) -> None:

@@ -9,7 +9,12 @@ import pytest
 
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.keys import Keystore
+from sentinel_market.utils.errors import KeystoreError
 from tests.support.command_line import PASSWORD, CommandLine
+
+SECRET = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
+ACCOUNT = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
+"""Hardhat's first account, whose key is public."""
 
 
 @pytest.fixture
@@ -31,3 +36,35 @@ def test_the_keys_of_other_roles_do_not_pay_for_jobs(sentinel: CommandLine) -> N
     for name in ("worker", "verifier", "owner", "tess"):
         sentinel("key", "new", name, "--light")
     assert choose_submitter(Keystore(sentinel.home / "keys")) == "tess"
+
+
+def test_an_imported_key_is_encrypted_and_never_overwritten(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.network.keys.keystore.SCRYPT_N", 2)
+    keystore = Keystore(sentinel.home / "keys")
+    output = sentinel("key", "import", "wallet", answer=f"0x{SECRET}\r\n").output
+    assert ACCOUNT in output
+    assert SECRET not in output + keystore.path("wallet", "cold").read_text()
+    assert choose_submitter(keystore) == "wallet"
+
+    assert "already exists" in sentinel("key", "import", "wallet", answer="1" * 64, code=2).output
+    monkeypatch.setattr(keystore, "require_unused", lambda _: None)  # Two commands can both find the name free.
+    with pytest.raises(KeystoreError, match="already exists"):
+        keystore.import_key("wallet", "1" * 64, PASSWORD)
+    assert keystore.open_cold("wallet", PASSWORD).address == ACCOUNT
+
+
+@pytest.mark.parametrize("answer", ["", ACCOUNT, SECRET[:-1], SECRET * 99, "0" * 64, "f" * 64, "test " * 12])
+def test_what_is_no_key_gets_one_line_that_does_not_repeat_it(sentinel: CommandLine, answer: str) -> None:
+    [line] = sentinel("key", "import", "wallet", answer=answer, code=2).output.splitlines()
+    assert "no private key" in line
+    assert SECRET[:8] not in line
+    assert not (sentinel.home / "keys").exists()
+
+
+@pytest.mark.parametrize("arguments", [[SECRET], ["wallet", SECRET]])
+def test_a_key_among_the_arguments_is_refused_and_not_repeated(sentinel: CommandLine, arguments: list[str]) -> None:
+    output = sentinel("key", "import", *arguments, answer=SECRET, code=2).output
+    assert "a name" in output
+    assert SECRET[:8] not in output

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from sentinel_market.coordinator.wheel import build_wheel, require_chart_library
+from sentinel_market.coordinator.wheel import build_wheel, require_page_libraries
 from sentinel_market.network.manifest import CONTRACTS, Manifest
 from sentinel_market.network.transport.release import RELEASE_HEADER, parse_release, require_compatible
 from sentinel_market.utils.errors import ConfigError, ProtocolMismatchError
@@ -37,7 +37,7 @@ def test_an_installation_of_the_wheel_serves_the_same_wheel(tmp_path: Path) -> N
     assert [program.name for program in (site / "bin").iterdir()] == ["sentinel"]
     assert not (site / "lab").exists()
     assert {file.parent.name for file in site.glob("*/py.typed")} == {"sentinel_market", "worker", "verifier"}
-    require_chart_library(site)
+    require_page_libraries(site)
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = map(Requirement, PathDistribution(next(site.glob("*.dist-info"))).requires)
@@ -52,7 +52,7 @@ def test_an_installation_of_the_wheel_serves_the_same_wheel(tmp_path: Path) -> N
 
 def test_an_installation_without_the_chart_library_names_the_way_out(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="make wheel"):
-        require_chart_library(tmp_path)
+        require_page_libraries(tmp_path)
 
 
 def test_the_wheel_has_no_trace_of_the_time_or_the_machine() -> None:

@@ -9,6 +9,7 @@ import pytest
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.compute.fusion import Implementation
 from sentinel_market.engine.conformance.self_test import SelfTest
+from sentinel_market.network.transport.http import ConnectionFailedError
 from sentinel_market.node import measurement
 from testbed.machines import MACHINES
 from testbed.models import cpu_class
@@ -45,3 +46,18 @@ def test_only_a_gpu_compiles_before_it_is_measured_and_says_what_a_failure_costs
     compiles = [call.kwargs.get("compiles", False) for call in calls.mock_calls]
     assert compiles == ([True, False] if device == "cuda" else [False])
     assert ("4 times as much" in caplog.text) == (not can_compile)
+
+
+def test_the_uplink_is_measured_over_a_link_that_cuts_long_uploads(monkeypatch: pytest.MonkeyPatch) -> None:
+    def send_speed_test(size: int) -> float:
+        if size > 2_500_000:
+            raise ConnectionFailedError("cut")
+        return 8 * size / 100_000_000
+
+    monkeypatch.setattr(measurement, "time_fastest_run", lambda task, _: task())
+
+    assert measurement._measure_uplink(Mock(send_speed_test=send_speed_test)) == 100_000_000
+
+    dying = Mock(side_effect=[0.01, *[ConnectionFailedError("cut")] * 10])
+    with pytest.raises(ConnectionFailedError):
+        measurement._measure_uplink(Mock(send_speed_test=dying))

@@ -12,13 +12,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.bench.swarm_price import make_scaling_request
+from lab.bench.swarm_price import CONFIGS, LONGEST_DEADLINE, make_scaling_request
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.protocol.costs.fees import storage_cost
+from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.costs.review import PriceComparison, compare_prices
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, checkpoint_bytes
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import coordinator_fee
-from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, find_unfundable
+from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, describe_architecture, find_unfundable
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.backing import PoolReview
 from sentinel_market.submitter.quoting.opening import require_ended, require_lasting_checkpoint
@@ -123,14 +126,59 @@ def test_default_prices_are_not_called_high(opened: Quote) -> None:
 
 
 @pytest.mark.slow
-def test_the_default_quote_of_a_large_mixed_swarm_is_not_called_high() -> None:
-    request = make_scaling_request(64, compute_class=None)
+@pytest.mark.parametrize("compute_class", ["native", "portable"])
+def test_a_tiny_swarm_that_mostly_waits_is_called_high_only_if_it_is_inflated(compute_class: str) -> None:
+    quoted = quote(steps=40, replicas=8, compute_class=compute_class)
+    assert not any(price.is_high for price in compare(quoted).values())
+    assert compare(quoted, price=6 * quoted.terms.price)["workers"].is_high
+
+
+def test_needlessly_short_rounds_at_most_double_the_networks_price(opened: Quote) -> None:
+    spec = opened.spec
+    swarm = replace(spec, parallelism=replace(spec.parallelism, replicas=2))
+    alone = compare(opened)["workers"].usual
+    assert alone < compare(replace(opened, spec=swarm))["workers"].usual <= 2 * alone
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "tokens", "compute_class"),
+    [
+        ("1.1B", 1e11, None),
+        ("0.1B", 2e7, "native"),
+        pytest.param("4B", 8e10, "native", marks=pytest.mark.soak),
+        pytest.param("4B", 8e10, "portable", marks=pytest.mark.soak),
+    ],
+)
+def test_the_default_quote_of_a_large_swarm_is_not_called_high(
+    name: str, tokens: float, compute_class: str | None
+) -> None:
+    request = make_scaling_request(32, name=name, tokens=tokens, compute_class=compute_class, **LONGEST_DEADLINE)
     plan, market = plan_job(request), request.market
     terms = plan_terms(plan, request.options, market)
     pool = Mock(terms=terms, target=total_cost(terms, terms.price, market.fee_bps))
     rates = {"gas_price": market.gas_price, "storage_price": market.storage_price}
     prices = compare_prices(pool, plan.spec, market.online, **rates)
     assert [price.is_high for price in prices] == [False] * 4
+    pool.terms = replace(terms, price=4 * terms.price)
+    assert compare_prices(pool, plan.spec, market.online, **rates)[0].is_high
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["full", "lora"])
+def test_the_architecture_is_described_without_adapters_or_hostile_names(method: Any) -> None:
+    model = with_architecture(ModelSection(name="model", method=method, seq_len=64), CONFIGS["0.1B"])
+    assert describe_architecture(model) == "llama, 12 layers of width 768, 124.6M parameters"
+    hostile = replace(model, architecture=json.dumps({"model_type": "\x1b[2J", "tie_word_embeddings": True}))
+    assert describe_architecture(hostile) == "unknown architecture, 12 layers of width 768, 100.1M parameters"
+
+
+def test_the_proposal_states_a_pace_at_which_a_worker_earns_what_it_asks(opened: Quote) -> None:
+    assert opened.pool is not None
+    estimate = opened.pool.proposal.worker
+    assert estimate is not None
+    assert estimate.gpu_bytes == 0 < estimate.host_bytes
+    assert UNIT // 10 <= hourly_price(opened.terms.price, estimate.step_ms / 1000) < UNIT // 5
 
 
 @pytest.mark.parametrize(

@@ -105,6 +105,8 @@ def post_unusual_job(random: Random, models: list[ModelSection], directory: Path
     elif local_steps == 1 and random.random() < 0.3:
         model = models[0]
         settings |= {"objective": "dpo", "beta": random.choice([0.001, 10.0]), "corpus": pairs()}
+    if local_steps > 1 and random.random() < 0.25:
+        settings["bits"] = 1
     layouts = [StageLayout(model, stage, stages, get_parameter_specs(model, stage, stages)) for stage in range(stages)]
     return ScriptedJob(
         model,

@@ -116,6 +116,21 @@ def test_a_worker_that_serves_one_job_tells_the_others(post_job: StartJob) -> No
     assert "only for job 7" in read_reason(job, participant)
 
 
+@pytest.mark.parametrize(("is_pool", "is_same_submitter"), [(True, True), (True, False), (False, True)])
+def test_a_worker_that_serves_one_job_follows_only_to_its_successor(
+    post_job: StartJob, is_pool: bool, is_same_submitter: bool
+) -> None:
+    job = post_job()
+    search = make_worker(job.add_participant())._search
+    search._only_job = 1
+    job.chain.find_job_id = {1: JOB}.get
+    job.chain.pools.find_pool = lambda _: object() if is_pool else None
+    first = job.chain.get_job()
+    later = replace(first, number=2, submitter=first.submitter if is_same_submitter else "0x")
+
+    assert search._is_wanted(later) == (is_pool and is_same_submitter)
+
+
 def test_a_worker_says_that_gas_is_too_dear_and_claims_when_it_is_not(post_job: StartJob) -> None:
     job = post_job()
     participant = job.add_participant()

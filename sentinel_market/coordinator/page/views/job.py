@@ -23,7 +23,6 @@ from sentinel_market.coordinator.page.views.rounds import (
 )
 from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.engine.config.objectives import OBJECTIVES
-from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
@@ -179,7 +178,7 @@ class FeedProgress:
     Attributes:
         cursors: The cursor of each worker's newest step, by the worker's key. It is empty in a swarm.
         audits: None if the job's audits are not counted.
-        training_curve: Pairs of a step and the `metric` in millionths.
+        training_curve: Pairs of a step and the `metric`.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
     """
@@ -275,7 +274,7 @@ def build_job_view(
         grid=_build_grid(job, progress),
         slot_times=progress.slot_times,
         metric=progress.metric,
-        training_curve=[(steps, round(value) / PPM) for steps, value in progress.training_curve],
+        training_curve=list(progress.training_curve),
         validation_curve=list(progress.validation_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
@@ -323,7 +322,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Sequence length", f"{model.seq_len:,} tokens"),
         ("Learning rate", f"{training.learning_rate:.3g}"),
         ("Compute class", spec.describe_classes()),
-        ("Precision", " and ".join(in_class.training.precision for in_class in spec.by_class)),
+        ("Precision", " and ".join(dict.fromkeys(in_class.training.precision for in_class in spec.by_class))),
         ("Gradient quantization", f"{training.bits}-bit"),
         ("Steps per round", f"{spec.round_kind.round_steps():,} per replica"),
         ("Audits", "Every step" if spec.audits_every_step else sampling),

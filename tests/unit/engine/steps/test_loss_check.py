@@ -73,7 +73,7 @@ def test_harmful_updates_count_as_zero_and_the_worst_comes_first(model: FirstWei
     assert result.state.first_moment[0] == 0.25
 
 
-@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 11), ([21], 11), ([3, 30], 19), (range(32), 63)])
+@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 11), ([21], 11), ([3, 30], 19), (range(32), 64)])
 def test_harmful_updates_are_found_by_halving(
     model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, harmful: Sequence[int], most_trials: int
 ) -> None:
@@ -84,6 +84,25 @@ def test_harmful_updates_are_found_by_halving(
     assert result.left_out == sorted(harmful, reverse=True)
     assert result.state.weights[0] == -(32 - len(harmful)) / 1024
     assert merges.call_count - 2 <= most_trials  # The first and the last merge are no trials.
+
+
+@pytest.mark.parametrize(
+    ("changes", "weight", "left_out"),
+    [([3.0], 1.5, []), ([4.01], 0.0, [0]), ([0.25, 0.25, 2.5], 0.5, [2])],
+    ids=["overshoots", "half is no better", "a minority overshoots"],
+)
+def test_a_mean_that_overshoots_is_halved_instead_of_leaving_out_most_steps(
+    model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, changes: list[float], weight: float, left_out: list[int]
+) -> None:
+    def load_parabola(weights: Tensor) -> None:
+        model.loss = (weights[:1] - 1) ** 2
+
+    monkeypatch.setattr(model, "load_weights", load_parabola)
+    result = merge(model, changes)
+
+    assert float(result.state.weights[0]) == pytest.approx(weight)
+    assert float(result.update.dequantize()[0]) == pytest.approx(-weight)
+    assert list(result.left_out) == left_out
 
 
 def test_small_lies_share_one_fence(model: FirstWeightIsLoss) -> None:

@@ -1,0 +1,331 @@
+// SPDX-License-Identifier: Apache-2.0
+pragma solidity ^0.8.28;
+
+import {JobTerms, Terms} from "../libraries/JobTerms.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
+import {Outcome} from "../libraries/Samples.sol";
+import {Market} from "../Market.sol";
+import {Pools} from "../Pools.sol";
+import {PoolChecks} from "./PoolFixture.sol";
+
+/// @notice An owner that is a contract, such as a multisig, and has approved one digest.
+contract OwnerWallet {
+    bytes32 private immutable _approved;
+
+    constructor(bytes32 approved) {
+        _approved = approved;
+    }
+
+    function isValidSignature(bytes32 digest, bytes calldata) external view returns (bytes4) {
+        return digest == _approved ? this.isValidSignature.selector : bytes4(0);
+    }
+}
+
+/// @notice Each test starts when the pool's job has just ended, after 7 of its steps.
+contract SuccessorsTest is PoolChecks {
+    function setUp() public override {
+        super.setUp();
+        startTraining();
+        closeRound(lastRecord());
+    }
+
+    function test_ASuccessorFinishesTheRunAndTheRestIsRefundedAtOnce() public {
+        Terms memory terms = successorTerms();
+        wait(CONTINUING - 1);
+        _continue();
+        (, Terms memory posted, ) = market.getJob(jobId);
+        terms.deadline += clock();
+        assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
+        assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
+        closeRound(payRecord(claim(WORKER, 0), terms.steps));
+        wait(CONTINUING);
+        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        _expectRefusal(poolTerms(), "", Market.JobHasNotEnded.selector);
+        closeRound(lastRecord());
+        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        assertRefunds(TARGET - sumEarnings());
+    }
+
+    function test_OnlyTheOrganizerContinuesAndOnlyAnAcceptedJob() public {
+        Terms memory terms = successorTerms();
+        vm.expectPartialRevert(Pools.NotOrganizer.selector);
+        pools.postSuccessor(number, terms, "");
+        number = open(poolTerms());
+        pledge(FIRST, TARGET - 1);
+        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+        pledge(FIRST, 1);
+        postPoolJob();
+        closeAsOrganizer();
+        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+    }
+
+    function test_RefundsOpenInTheSecondInWhichSuccessorsEnd() public {
+        wait(CONTINUING - 1);
+        _assertRefundsWaitUntil(START + CONTINUING);
+        wait(1);
+        _expectRefusal(successorTerms(), "", Pools.PostingIsOver.selector);
+        assertRefunds(TARGET - sumEarnings());
+    }
+
+    function test_RejectedSuccessorsCostNothingAndGainNoTime() public {
+        uint256 left = TARGET - sumEarnings();
+        for (uint256 i = 0; i < 6; ++i) {
+            postSuccessor(successorTerms(), "");
+            wait(ACCEPTANCE);
+            _assertRefundsWaitUntil(START + CONTINUING);
+        }
+        assertEq(getPool().jobs.length, 2, "jobs");
+        vm.warp(START + CONTINUING - 1);
+        postSuccessor(successorTerms(), "");
+        wait(ACCEPTANCE);
+        _expectRefusal(successorTerms(), "", Pools.PostingIsOver.selector);
+        assertRefunds(left);
+    }
+
+    function test_ARejectedSuccessorDoesNotBringBackTheFirstJob() public {
+        postSuccessor(successorTerms(), "");
+        closeAsOrganizer();
+        donate(TARGET);
+        expectRefusedPosting(Pools.PoolIsSpent.selector);
+    }
+
+    function test_APoolPaysTheStartFeesOfAtMostFiveJobs() public {
+        uint256 left = TARGET - sumEarnings();
+        for (uint256 i = 0; i < 4; ++i) {
+            _continue();
+            closeAsOrganizer();
+        }
+        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        assertRefunds(left - 4 * ACCEPTANCE_FEES);
+    }
+
+    function test_NotEvenTheOwnerChangesAPriceAFeeOrTheLayout() public {
+        for (uint256 i = 0; i < 9; ++i) {
+            Terms memory terms = successorTerms();
+            terms.steps = 80;
+            if (i == 0) ++terms.price;
+            if (i == 1) ++terms.verifierPrice;
+            if (i == 2) ++terms.startFee;
+            if (i == 3) ++terms.storageFee;
+            if (i == 4) --terms.stages;
+            if (i == 5) ++terms.replicas;
+            if (i == 6) ++terms.samplesPerRecord;
+            if (i == 7) terms.allowedWorkers = only(ORGANIZER);
+            if (i == 8) ++terms.deadline;
+            bytes4 refusal = i == 8 ? JobTerms.TermOutOfBounds.selector : Pools.TermsChanged.selector;
+            _expectRefusal(terms, _approve(terms), refusal);
+        }
+    }
+
+    function test_ASuccessorHasFromHalfToAllOfTheStepsThatThePoolBuys() public {
+        Terms memory terms = successorTerms();
+        assertEq(terms.steps, 96, "the affordable steps");
+        terms.steps = 97;
+        _expectRefusal(terms, "", Pools.WrongSuccessorSteps.selector);
+        terms.steps = 47;
+        _expectRefusal(terms, "", Pools.WrongSuccessorSteps.selector);
+        terms.steps = 48;
+        postSuccessor(terms, "");
+        closeAsOrganizer();
+        donate(TARGET);
+        assertEq(successorTerms().steps, STEPS, "the steps after a large donation");
+    }
+
+    function testFuzz_TheQuotedStepsAreExactToOneBaseUnit(uint8 steps, uint8 numVerifiers) public {
+        Terms memory terms = poolTerms();
+        number = open(terms);
+        assertEq(successorTerms().steps, 0, "the steps without any money");
+        terms.steps = 1 + (steps % STEPS);
+        verifiers = new address[](1 + (numVerifiers % 7));
+        terms.verifiers = verifiers;
+        donate(market.budgetOf(terms) - 1);
+        assertEq(successorTerms().steps, terms.steps - 1, "just below the budget");
+        donate(1);
+        assertEq(successorTerms().steps, terms.steps, "at the budget");
+    }
+
+    function test_OtherVerifiersOrAnotherStakeNeedTheOwnersSignatureForThem() public {
+        bytes memory forOtherTerms = _approve(successorTerms());
+        bytes32 predecessor = jobId;
+        for (uint256 i = 0; i < 5; ++i) {
+            Terms memory terms = successorTerms();
+            if (i == 0) terms.verifiers = admit(makeSigners(200, 3));
+            if (i == 1) ++terms.threshold;
+            if (i == 2) --terms.stake;
+            if (i == 3) --terms.deposit;
+            if (i == 4) ++terms.stake;
+            bytes32 digest = approvalDigest(predecessor, terms);
+            _expectRefusal(terms, forOtherTerms, Pools.NotApproved.selector);
+            _expectRefusal(terms, sign(verifiers[0], digest), Pools.NotApproved.selector);
+            postSuccessor(terms, sign(OWNER, digest));
+            closeAsOrganizer();
+            _expectRefusal(terms, "", Pools.NotApproved.selector);
+        }
+    }
+
+    function test_TheStakeShrinksWithoutApprovalOnlyAsFarAsTheMarketDemands() public {
+        _interruptSwarm();
+        Terms memory terms = successorTerms();
+        terms.steps = 49;
+        terms.stake = 25 * PRICE - 1;
+        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        ++terms.stake;
+        postSuccessor(terms, "");
+        closeRound(emptyRecord());
+        closeAsOrganizer();
+        terms.steps = 80;
+        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        _continue();
+    }
+
+    function test_AnApprovalFitsOneChainOnePoolAndOnePredecessor() public {
+        Terms memory terms = successorTerms();
+        terms.steps = 80;
+        --terms.stake;
+        bytes memory approval = _approve(terms);
+        uint256 chain = block.chainid;
+        vm.chainId(chain + 1);
+        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+        vm.chainId(chain);
+
+        _continue();
+        closeAsOrganizer();
+        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+
+        number = open(poolTerms());
+        startJob();
+        closeAsOrganizer();
+        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+    }
+
+    function test_ReplacedVerifiersStayReplaced() public {
+        address[] memory replaced = verifiers;
+        verifiers = admit(makeSigners(200, 3));
+        _continueWithApproval();
+        closeAsOrganizer();
+        Terms memory terms = successorTerms();
+        terms.verifiers = replaced;
+        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        _continue();
+    }
+
+    function test_OnlyThePresentOwnerApprovesAndItMayBeAContract() public {
+        Terms memory terms = successorTerms();
+        --terms.stake;
+        address wallet = address(new OwnerWallet(approvalDigest(jobId, terms)));
+        vm.prank(OWNER);
+        registry.transferOwnership(wallet);
+        vm.prank(wallet);
+        registry.acceptOwnership();
+        --terms.stake;
+        _expectRefusal(terms, _approve(terms), Pools.NotApproved.selector);
+        ++terms.stake;
+        postSuccessor(terms, "");
+    }
+
+    function test_ASuccessorStallsByItsOwnSteps() public {
+        Terms memory terms = poolTerms();
+        terms.steps = 2000;
+        number = open(terms);
+        startTraining();
+        checkStall();
+        closeRound(lastRecord());
+        terms.steps = 1000;
+        postSuccessor(terms, "");
+        closeRound(emptyRecord());
+        checkStall();
+        closeRound(payRecord(claim(WORKER, 0), 1));
+        wait(STALL);
+        checkStall();
+        assertTrue(getJob().closesAt > clock(), "still open");
+        wait(STALL);
+        checkStall();
+        assertEq(getJob().closesAt, clock(), "closed");
+    }
+
+    function test_TheTimeCountsFromTheLastSettlementUpToSeventeenDays() public {
+        _interruptSwarm();
+        _assertRefundsWaitUntil(START + MAX_CONTINUING);
+        wait(5 days);
+        settle(1, Outcome.Damaged);
+        _assertRefundsWaitUntil(START + 5 days + CONTINUING);
+        wait(11 days);
+        resolve(1, false);
+        _assertRefundsWaitUntil(START + MAX_CONTINUING);
+    }
+
+    function test_ALateForfeitAllowsNoSuccessorAfterARefund() public {
+        _interruptSwarm();
+        settle(1, Outcome.Failed);
+        wait(CONTINUING);
+        refund(FIRST);
+        resolve(1, false);
+        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        assertTrue(refund(FIRST) > 0, "a share of the forfeit");
+    }
+
+    function test_AForfeitBuysStepsForALaterSuccessor() public {
+        bytes32 first = _interruptSwarm();
+        _continue();
+        closeAsOrganizer();
+        assertEq(successorTerms().steps, 89, "the steps without the held pay");
+        jobId = first;
+        slash(LeaseId(0, 1));
+        assertEq(successorTerms().steps, 99, "the steps with the forfeit");
+    }
+
+    function test_PayThatDeadVerifiersLeaveHeldReachesTheBackersAfterTheSuccessor() public {
+        bytes32 first = _interruptSwarm();
+        for (uint256 i = 0; i < 3; ++i) remove(verifiers[i]);
+        verifiers = admit(makeSigners(200, 3));
+        wait(MAX_CONTINUING - 1);
+        _continueWithApproval();
+        closeAsOrganizer();
+        wait(CONTINUING);
+        uint256 total = refund(FIRST);
+
+        jobId = first;
+        resolve(1, false);
+        total += refund(FIRST);
+        uint256 left = TARGET - 2 * ACCEPTANCE_FEES - STORAGE_FEE / 5;
+        assertEq(total, (left * FIRST_PLEDGE) / TARGET, "the whole share");
+        assertEq(total + refund(SECOND) + refund(THIRD), left, "all refunds");
+    }
+
+    /// @dev Switches to a new pool, whose swarm has ended with the pay for a fifth of one stage's steps held.
+    function _interruptSwarm() private returns (bytes32) {
+        Terms memory terms = poolTerms();
+        terms.replicas = 2;
+        number = open(terms);
+        startJob();
+        closeRound(payRecord(claim(WORKER, 0), STEPS / 5));
+        closeRound(lastRecord());
+        return jobId;
+    }
+
+    function _continue() private {
+        postSuccessor(successorTerms(), "");
+        closeRound(emptyRecord());
+    }
+
+    function _continueWithApproval() private {
+        Terms memory terms = successorTerms();
+        postSuccessor(terms, _approve(terms));
+        closeRound(emptyRecord());
+    }
+
+    function _expectRefusal(Terms memory terms, bytes memory signature, bytes4 selector) private {
+        vm.expectPartialRevert(selector);
+        vm.prank(ORGANIZER);
+        pools.postSuccessor(number, terms, signature);
+    }
+
+    function _assertRefundsWaitUntil(uint40 until) private {
+        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitSuccessor.selector, until));
+        refund(FIRST);
+    }
+
+    function _approve(Terms memory terms) private view returns (bytes memory) {
+        return sign(OWNER, approvalDigest(jobId, terms));
+    }
+}

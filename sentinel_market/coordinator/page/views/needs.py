@@ -1,0 +1,46 @@
+"""What a volunteer needs for an open run, and what the run pays."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sentinel_market.estimates.workload import download_bytes, stored_base_bytes
+from sentinel_market.protocol.costs.rates import hourly_price
+from sentinel_market.protocol.costs.storage import worker_disk_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.pool import WorkerEstimate
+from sentinel_market.utils.amounts import brief_amount, show_amount
+from sentinel_market.utils.text import format_gigabytes
+
+NEEDS_NOTE: Final = (
+    "The contract fixes the stake and the pay for a step. The rest is the organizer's estimate, which nobody has "
+    "checked. Your worker makes its own before it takes a slot."
+)
+
+
+def list_needs(spec: JobSpec, terms: Terms, estimate: WorkerEstimate | None) -> list[tuple[str, str]]:
+    """Return the needs and the pay of one slot, as pairs of a title and a value."""
+    is_portable = spec.classes[-1].is_portable
+    card = "Any GPU or CPU that is fast enough" if is_portable else f"Only the class {spec.compute_class}"
+    ram = traffic = "Not stated"
+    pay = f"{show_amount(terms.price)} for a step"
+    if estimate is not None:
+        ram = f"{format_gigabytes(estimate.host_bytes)} free"
+        if estimate.gpu_bytes:
+            card += f". A GPU needs {format_gigabytes(estimate.gpu_bytes)}"
+            ram += ", beside a GPU"
+        traffic = f"{format_gigabytes(estimate.daily_down)} down and {format_gigabytes(estimate.daily_up)} up a day"
+        if spec.model.files:
+            traffic += f", and once {format_gigabytes(download_bytes(spec.model))} for the base model"
+        hourly = hourly_price(terms.price, estimate.step_ms / 1000)
+        pay += f", or about {show_amount(hourly)} an hour on {estimate.device}"
+    disk_bytes = worker_disk_bytes(spec) + stored_base_bytes(spec.model, terms.stages)
+    return [
+        ("Card", card),
+        ("RAM", ram),
+        ("Disk", format_gigabytes(disk_bytes)),
+        ("Traffic", traffic),
+        ("Stake", brief_amount(terms.stake, is_needed=True)),
+        ("Pay", pay),
+    ]

@@ -1,0 +1,138 @@
+// The card in which a visitor backs a run: the warnings, and then a wallet's controls or the commands.
+
+import { element } from "./dom.js";
+import { card, commandItem, descriptionList, installLink, note, notice } from "./components.js";
+import { connect, explainError, wallets } from "./wallet.js";
+
+const REFUND_HELP = {
+  funding: "You can take your pledge back until the pool is full.",
+  expired: "Each backer withdraws its own pledge.",
+  ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
+};
+const IS_LOCAL = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
+
+const takesPledges = ({ summary }) => summary.state === "funding" && !summary.problem;
+const givesRefunds = ({ summary }) => summary.state in REFUND_HELP && summary.num_backers > 0;
+
+/** Run the action of a button. The view's `session` keeps the backer, the newest message, and whether it is busy. */
+export async function runWalletAction({ action, wallet }, { run, session, redraw }) {
+  if (session.isBusy) return;
+  const report = (text, tone = "accent") => {
+    session.message = { text, tone };
+    redraw();
+  };
+  const input = document.getElementById("amount");
+  const actions = {
+    async connect() {
+      session.backer = await connect(wallets[wallet], run.chain, run.summary.number);
+    },
+    disconnect() {
+      session.backer = null;
+    },
+    faucet: () => session.backer.useFaucet(),
+    async pledge() {
+      const result = await session.backer.pledge(input.value, report);
+      input.value = ""; // A second click must not pledge again.
+      return result;
+    },
+    refund: () => session.backer.refund(report),
+  };
+  session.isBusy = true;
+  report(action === "faucet" ? "Waiting for the faucet…" : "Waiting for your wallet…");
+  let outcome;
+  try {
+    outcome = [await actions[action](), "good"];
+  } catch (error) {
+    outcome = [explainError(error), "bad"];
+  }
+  await session.backer?.readFunds().catch(() => {}); // A failed read must not hide what has happened to the money.
+  session.isBusy = false;
+  report(...outcome);
+}
+
+export function backingCard(run, commands, session) {
+  // A backer whose pledge has filled the pool still has to see that.
+  if (!takesPledges(run) && !givesRefunds(run) && !session.backer) return null;
+  const { chain, summary } = run;
+  const limits = run.limits.map((text) => element("li", {}, text));
+  const warnings = [element("ul", { class: "limits" }, limits), run.warnings.map((text) => notice("bad", text))];
+  const canUseWallet = chain.is_public || (chain.local_node && IS_LOCAL);
+  return card(
+    takesPledges(run) ? "Back this run" : "Your pledge",
+    { hint: REFUND_HELP[summary.state] },
+    takesPledges(run) && warnings,
+    descriptionList([
+      ["Contract", element("code", {}, chain.pools)],
+      [`Token (${chain.symbol})`, element("code", {}, chain.token)],
+      ["Chain ID", chain.id],
+    ]),
+    canUseWallet ? walletPanel(run, session) : note("A browser wallet cannot reach this network's own test chain."),
+    !session.backer && commandList(run, commands),
+  );
+}
+
+function walletPanel(run, session) {
+  if (!wallets.length) return note("This browser has no wallet. Install one and reload, or use the command line.");
+  const { backer, message } = session;
+  const connectButtons = wallets.map(({ name }, index) =>
+    actionButton(session, "connect", ["Connect ", element("bdi", {}, name)], { isPrimary: true, wallet: index }),
+  );
+  return element(
+    "div",
+    { class: "wallet", "data-key": "wallet" },
+    backer ? backerControls(run, session) : element("div", { class: "actions" }, connectButtons),
+    element("div", { role: "status", "data-key": "status" }, message && notice(message.tone, message.text)),
+    note("The network's operator serves this page. Check the contract and the amount in your wallet before you sign."),
+  );
+}
+
+function backerControls(run, session) {
+  const { backer } = session;
+  const { amount, refunded, settled } = backer.pledged;
+  const label = element("label", { for: "amount" }, `Amount (the smallest pledge is ${run.min_pledge})`);
+  const input = element("input", { id: "amount", inputmode: "decimal", autocomplete: "off", maxlength: 80 });
+  const pledgeButton = actionButton(session, "pledge", `Pledge ${run.chain.symbol}`, { isPrimary: true });
+  const isFunding = run.summary.state === "funding";
+  const refundLabel = isFunding ? "Take my pledge back" : "Take my refund";
+  const hasClaim = run.summary.state in REFUND_HELP && amount > 0n && !settled;
+  return [
+    descriptionList([
+      ["Account", element("code", {}, backer.account)],
+      ["In your wallet", backer.format(backer.balance)],
+      ["Your pledge", backer.format(amount)],
+      refunded > 0n && ["Refunded", backer.format(refunded)],
+    ]),
+    takesPledges(run) && element("div", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton),
+    element(
+      "div",
+      { class: "actions" },
+      hasClaim && actionButton(session, "refund", refundLabel, { isPrimary: !isFunding }),
+      run.chain.has_faucet && actionButton(session, "faucet", "Get test tokens"),
+      actionButton(session, "disconnect", "Disconnect"),
+    ),
+  ];
+}
+
+function actionButton({ isBusy }, action, label, { isPrimary = false, wallet = null } = {}) {
+  const attributes = {
+    type: "button",
+    class: isPrimary ? "button primary" : "button",
+    "aria-disabled": isBusy && "true", // Unlike `disabled`, it keeps the keyboard's focus.
+    "data-key": action,
+    "data-action": action,
+    "data-wallet": wallet,
+  };
+  return element("button", attributes, label);
+}
+
+function commandList(run, commands) {
+  const { number } = run.summary;
+  const pledge = `sentinel job pledge ${number} AMOUNT --network ${commands.line}`;
+  const help = ["First ", installLink(), `. Pledge at least ${run.min_pledge}. It asks before it pays.`];
+  return element(
+    "ul",
+    { class: "commands choices", "data-key": "commands" },
+    takesPledges(run) && commandItem("Pledge from a terminal", pledge, help),
+    givesRefunds(run) && commandItem("Get a refund from a terminal", `sentinel job refund ${number}`),
+  );
+}

@@ -1,0 +1,119 @@
+"""A successor's terms, and the signature with which the network's owner approves other verifiers or another stake.
+
+The organizer and the owner each derive the terms from the chain, so only the signature passes between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.pool import Approval, Pool, needs_approval
+from sentinel_market.protocol.signing import SigningKey, parse_address
+from sentinel_market.submitter.options import MAX_VERIFIERS
+from sentinel_market.utils.amounts import exact_amount, format_amount, parse_amount, show_amount
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_duration
+
+
+def plan_successor_terms(chain: ChainClient, pool: Pool, *, verifiers: Sequence[str], stake: str | None) -> Terms:
+    """Return the terms that a pool's remaining money buys, without a job file. Their deadline counts from the posting.
+
+    Args:
+        verifiers: Other verifiers than the predecessor's, if any. A majority of them must sign a record.
+        stake: Another stake than the first job's, as a decimal number in the network's currency.
+
+    Raises:
+        ConfigError: The pool cannot be continued now, a verifier is not admitted, or the stake is out of range.
+    """
+    job = pool.last_posted
+    if job and job.is_closed and not job.is_over:
+        wait = format_duration(job.ends_at - job.time)
+        raise ConfigError(f"job {job.number} of pool {pool.number} ends in at most {wait}; try again then")
+    if pool.last_accepted is None or pool.state != "interrupted":
+        raise ConfigError(
+            f"pool {pool.number} is {pool.state}, and only an interrupted pool takes a successor; "
+            "see `sentinel job list --pools`"
+        )
+    terms = replace(pool.last_accepted.terms, job_file="", deadline=pool.terms.deadline, stake=pool.terms.stake)
+    accounts = tuple(sorted(set(map(parse_address, verifiers)), key=str.lower))
+    if len(accounts) > MAX_VERIFIERS:
+        raise ConfigError(f"--verifier names {len(accounts)} verifiers; name at most {MAX_VERIFIERS}")
+    if accounts and accounts != terms.verifiers:
+        terms = replace(terms, verifiers=accounts, threshold=len(accounts) // 2 + 1)
+    admitted = chain.registry.list_verifiers()
+    for account in terms.verifiers:
+        if account not in admitted:
+            raise ConfigError(
+                f"{account} is no admitted verifier; name one of `sentinel network verifiers` with --verifier"
+            )
+
+    money, steps = chain.pools.quote_successor(pool.number, len(terms.verifiers))
+    if not steps:
+        raise ConfigError(
+            f"the remaining {show_amount(money)} of pool {pool.number} buys no step; open a new pool with --crowdfund"
+        )
+    terms = replace(terms, steps=steps)
+    return replace(terms, stake=_choose_stake(terms, stake, min_stake=chain.deployment.min_stake))
+
+
+def describe_approval(pool: Pool, terms: Terms) -> dict[str, str]:
+    """Return what the owner signs, by title, beside the values that it replaces."""
+    assert pool.last_accepted is not None
+    before = pool.last_accepted.terms
+    return {
+        "pool": f"{pool.number}, organized by {pool.organizer}",
+        "valid for": f"the successor of job {pool.last_accepted.number}",
+        "verifiers so far": f"{', '.join(before.verifiers)} ({before.threshold} must sign)",
+        "new verifiers": f"{', '.join(terms.verifiers)} ({terms.threshold} must sign)",
+        "stake so far": exact_amount(before.stake),
+        "new stake": exact_amount(terms.stake),
+        "deposit": exact_amount(terms.deposit),
+    }
+
+
+def digest_approval(chain: ChainClient, pool: Pool, terms: Terms) -> str:
+    """Return the EIP-712 digest that the owner signs. Raises ConfigError if the terms need no approval."""
+    if not needs_approval(pool, terms):
+        raise ConfigError(f"pool {pool.number} needs no approval for that; name another --verifier or --stake")
+    return chain.pools.approval_digest(Approval.for_successor(pool, terms))
+
+
+def sign_approval(digest: str, key: SigningKey) -> str:
+    """Return the value of `--approval`."""
+    return "0x" + key.sign(bytes.fromhex(digest)).hex()
+
+
+def parse_approval(pool: Pool, terms: Terms, text: str) -> bytes:
+    """Return the signature for the contract to check. Raises ConfigError if it is malformed, or needed and missing."""
+    if needs_approval(pool, terms) and not text:
+        raise ConfigError(
+            "other verifiers or another stake need the network's owner; ask it to run `sentinel network approve "
+            f"{pool.number} {format_approved_flags(terms)}`, and pass its signature with --approval"
+        )
+    try:
+        return bytes.fromhex(text.removeprefix("0x"))
+    except ValueError:
+        raise ConfigError(f"--approval is {text!r:.40}; pass the hex digits from `sentinel network approve`") from None
+
+
+def format_approved_flags(terms: Terms) -> str:
+    """Return the flags with which the owner's and the organizer's commands arrive at the same terms."""
+    flags = [f"--verifier {account}" for account in terms.verifiers]
+    return " ".join([*flags, f"--stake {format_amount(terms.stake)}"])
+
+
+def _choose_stake(terms: Terms, given: str | None, *, min_stake: int) -> int:
+    # The market lets a slot reserve no more than its pay, which shrinks with the steps.
+    max_stake = max(min_stake, terms.slot_pay)
+    if given is None:
+        return min(terms.stake, max_stake)
+    try:
+        stake = parse_amount(str(given))
+    except ValueError as error:
+        raise ConfigError(f"stake: {error}") from None
+    if not min_stake <= stake <= max_stake:
+        raise ConfigError(f"stake is {given}; choose {format_amount(min_stake)} to {format_amount(max_stake)}")
+    return stake

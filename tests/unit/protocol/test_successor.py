@@ -1,0 +1,107 @@
+"""A successor is the same run: its schedule and its data go on, and only its length and its rate change."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.protocol.job import JobSpec, TokenizerSection
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.successor import derive_successor, require_same_run
+from sentinel_market.utils.errors import ConfigError
+from testbed.small_job import DIGEST, make_spec
+
+
+def make_first(**changes: Any) -> JobSpec:
+    training = {"steps": 1000, "warmup_steps": 100, "learning_rate": 0.003, "min_learning_rate": 0.0001}
+    return make_spec(replicas=2, local_steps=4, **training | changes)
+
+
+def make_record(*cursors: int, checkpoint: str = DIGEST) -> RoundRecord:
+    return RoundRecord(
+        job=DIGEST, parent=DIGEST, work=(), checkpoint=checkpoint, roster=(), cursors=cursors, dropped=(), last=False
+    )
+
+
+def list_rates(spec: JobSpec) -> list[float]:
+    return list(map(TrainingConfig.from_spec(spec).learning_rate_at, range(spec.training.steps)))
+
+
+@pytest.mark.parametrize("schedule", ["cosine", "linear", "wsd", "constant"])
+@pytest.mark.parametrize("cursor", [20, 250, 450])
+def test_a_shorter_schedule_goes_on_without_a_jump(schedule: str, cursor: int) -> None:
+    first = make_first(schedule=schedule)
+    steps = (1000 - 2 * cursor) // 2
+
+    second = derive_successor(first, first, make_record(cursor, cursor), steps=steps)
+
+    assert list_rates(second)[0] == pytest.approx(list_rates(first)[2 * cursor], rel=0.05)
+    assert list_rates(second)[-1] == pytest.approx(list_rates(first)[-1], abs=5e-5)
+    assert not second.start.clears_momentum
+
+
+def test_the_data_and_a_lowered_rate_go_on_through_several_jobs() -> None:
+    first = make_first(schedule="wsd")
+    second = derive_successor(first, first, make_record(100, 90), steps=700, learning_rate=0.0015)
+    third = derive_successor(first, second, make_record(5, 5), steps=600)
+
+    assert (third.start.steps, third.start.sequences) == (200, 210 * first.step_size)
+    assert (list_rates(third)[0], list_rates(third)[-1]) == (0.0015, 0.00005)
+    assert (second.start.clears_momentum, third.start.clears_momentum) == (True, False)
+
+
+@pytest.mark.parametrize("record", [None, make_record(0, 0)])
+def test_a_job_without_a_step_passes_on_its_own_start(record: RoundRecord | None) -> None:
+    first = make_first()
+    second = derive_successor(first, first, make_record(100, 101), steps=700, learning_rate=0.001)
+
+    assert derive_successor(first, first, record, steps=50).start == StartSection()
+    assert derive_successor(first, second, record, steps=700) == second
+
+
+def test_the_rate_only_falls_and_not_below_a_tenth_of_the_first() -> None:
+    first = make_first()
+    second = derive_successor(first, first, None, steps=900, learning_rate=0.001)
+
+    assert derive_successor(first, second, None, steps=800, learning_rate=0.0003).training.learning_rate == 0.0003
+    for rate in (0.00029, 0.0011, float("nan")):
+        with pytest.raises(ConfigError, match=str(rate)):
+            derive_successor(first, second, None, steps=800, learning_rate=rate)
+
+
+def test_a_rate_that_has_decayed_below_a_tenth_goes_on() -> None:
+    first, record = make_first(), make_record(490, 490)
+    second = derive_successor(first, first, record, steps=10)
+
+    assert second.training.learning_rate < 0.0003
+    require_same_run(second, first, [(first, record)])
+
+
+def test_any_other_change_is_refused() -> None:
+    first, record = make_first(), make_record(100, 100)
+    honest = derive_successor(first, first, record, steps=700, learning_rate=0.001)
+    starts = [(first, None), (first, record)]
+    require_same_run(honest, first, starts)
+
+    forgeries = [replace(honest, seed=1), replace(honest, tokenizer=TokenizerSection(digest=DIGEST, size=1))]
+    for section, change in [
+        ("model", {"digest": DIGEST}),
+        ("data", {"digest": DIGEST}),
+        ("training", {"batch_size": 1}),
+        ("training", {"learning_rate": 0.003}),
+        ("training", {"min_learning_rate": 0.0}),
+        ("training", {"warmup_steps": 10**6}),
+        ("verification", {"num_audits": 0}),
+        ("rounds", {"step_seconds": 1}),
+        ("start", {"checkpoint": "e" * 64}),
+        ("start", {"sequences": 0}),
+        ("start", {"tokens": 10**12}),
+    ]:
+        forgeries.append(replace(honest, **{section: replace(getattr(honest, section), **change)}))
+    for forged in forgeries:
+        with pytest.raises(ConfigError):
+            require_same_run(forged, first, starts)
