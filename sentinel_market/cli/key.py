@@ -37,7 +37,7 @@ def new(context: CommandContext, name: str, light: bool) -> None:
     )
 
 
-@subcommand(key, "import", example="sentinel key import wallet\nsentinel key import wallet < private-key.txt")
+@subcommand(key, "import", example="sentinel key import wallet")
 @click.argument("name")
 def import_key(context: CommandContext, name: str) -> None:
     """Create an identity from a wallet's private key, for example to pull a model that the wallet has backed.

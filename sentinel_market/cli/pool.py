@@ -93,17 +93,24 @@ def find_newest_job(context: CommandContext, number: int, *, trained: bool) -> i
     """Return the number of a job's newest successor, or else its own. Raises ConfigError if there is no such job.
 
     Args:
-        trained: Skip the successors that have no recorded step.
+        trained: Skip the pool's jobs that have no recorded step. The result can then be an earlier job.
     """
-    pool = context.reader.pools.find_pool(get_job(context.reader, number))
+    job = get_job(context.reader, number)
+    pool = context.reader.pools.find_pool(job)
     if pool is None:
         return number
     newest = find_current_job(pool)
     if trained:
-        newest = next((job for job in reversed(pool.jobs) if job.recorded_steps), None)
+        newest = next((other for other in reversed(pool.jobs) if other.recorded_steps), None)
+        if newest and newest.number < number:
+            context.print_note(f"Job {number} has no recorded step, so job {newest.number} is used instead.")
+            return newest.number
     if newest is None or newest.number <= number:
         return number
     context.print_note(f"The run of pool {pool.number} has gone on in job {newest.number}, which is used instead.")
+    if trained and job.recorded_steps:  # The organizer may have let the successor discard these steps.
+        command = f"sentinel job pull {number} FOLDER --record {job.rounds}"
+        context.print_note(f"For the last model of job {number} itself, run `{command}`.")
     return newest.number
 
 

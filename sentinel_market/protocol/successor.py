@@ -43,10 +43,13 @@ def derive_successor(
     if record and record.total_steps:
         start = earlier.checkpoint_after(record.cursors, record.checkpoint)
 
-    reached_rate = TrainingConfig.from_spec(earlier).peak_after(start.steps)
+    # A short successor decays early, and must not pass its last rate on to a long one. So the rate is at least a tenth
+    # of the one that the first job has with as many steps left.
+    proposed_end = first.start.steps + first.training.steps
+    proposed_rate = TrainingConfig.from_spec(first).peak_after(max(first.start.steps, proposed_end - steps))
+    reached_rate = max(TrainingConfig.from_spec(earlier).peak_after(start.steps), _reduce_fully(proposed_rate))
     rate = reached_rate if learning_rate is None else learning_rate
-    # A decimal division gives exactly the number that a user types for a tenth.
-    tenth = float(Decimal(repr(first.training.learning_rate)) / MAX_RATE_REDUCTION)
+    tenth = _reduce_fully(first.training.learning_rate)
     lowest_rate = min(tenth, reached_rate)
     if not lowest_rate <= rate <= reached_rate:
         raise ConfigError(f"learning_rate is {rate}; this pool can go on only at {lowest_rate} to {reached_rate}")
@@ -90,3 +93,8 @@ def require_same_run(spec: JobSpec, first: JobSpec, starts: Iterable[tuple[JobSp
             return
         problem = "it changes more of its pool's recipe than the steps and the learning rate"
     raise ConfigError(problem)
+
+
+def _reduce_fully(rate: float) -> float:
+    # A decimal division gives exactly the number that a user types for a tenth.
+    return float(Decimal(repr(rate)) / MAX_RATE_REDUCTION)

@@ -71,11 +71,14 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         *_describe_predecessors(receipt),
     ]
     current = None
+    earlier_statements = []
     unchecked_reason = "no network can be reached"
     try:
         if chain is not None:
             problems = differences_from_chain(receipt, chain)
             problems += _compare_predecessors(receipt, chain)
+            if not problems:
+                earlier_statements = [(job, _read_statement(chain, job.job_id)) for job in receipt.predecessors]
             current = _read_statement(chain, receipt.job_id)
             unchecked_reason = ""
     except ChainMismatchError as error:
@@ -93,6 +96,10 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         if not receipt.statement.can_precede(current):
             problems.append("the job on the chain has other pay")
         sentences += _compare_statements(receipt.statement, current)
+    for earlier, actual in earlier_statements:
+        if earlier.statement:
+            comparison = " ".join(_compare_statements(earlier.statement, actual))
+            sentences.append(f"Job {earlier.job_number}: {comparison}")
 
     if problems:
         return ResultCheck(problems=tuple(problems))
@@ -187,8 +194,8 @@ def _compare_predecessors(receipt: Receipt, chain: ChainClient) -> list[str]:
 def _describe_predecessors(receipt: Receipt) -> list[str]:
     sentences = []
     for earlier in receipt.predecessors:
-        steps = format_count(earlier.steps, "step") if earlier.steps else "none of the steps"
-        sentences.append(f"The model has {steps} of job {earlier.job_number}.")
+        # A forger can cut off a job's records, so the model may have more of its steps.
+        sentences.append(f"The receipt covers {format_count(earlier.steps, 'step')} of job {earlier.job_number}.")
         sentences += _describe_statement(earlier)
     num_unknown = receipt.spec.start.steps - sum(earlier.steps for earlier in receipt.predecessors)
     if num_unknown:

@@ -33,7 +33,7 @@ def draw_figure(summary: Summary, local_losses: Mapping[int, float]) -> str:
     panel = Panel(
         left=50, right=460, last_step=end, lowest=halves[0] / 2, highest=halves[-1] / 2, unit="tokens, in thousands"
     )
-    stride = 10 ** int(math.log10(end))
+    stride = 5 * 10 ** int(math.log10(end / 10))
     ticks = {half / 2: f"{half / 2:.1f}" for half in halves}
     parts = panel.draw_axes(
         "A swarm learns English", "Validation loss of a Llama with 2.6M parameters", ticks=ticks, stride=stride
@@ -53,7 +53,7 @@ def draw_figure(summary: Summary, local_losses: Mapping[int, float]) -> str:
             parts.append(f'<path class="event" d="M{x} {label_y - 12}V{panel.y(panel.lowest)}"/>')
             parts.append(draw_text(x + 8, label_y, event.label, style="halo"))
 
-    parts += _draw_workers(summary, replace(panel, left=630, right=860), stride)
+    parts += _draw_workers(summary, replace(panel, left=630, right=860), 2 * stride)
     return wrap_svg("A swarm and a local run on the same number of tokens", [_STYLE, *parts])
 
 

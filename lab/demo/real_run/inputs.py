@@ -104,7 +104,7 @@ def write_inputs(folder: Path, texts: Sequence[str]) -> None:
 
     bpe = ByteLevelBPETokenizer()
     bpe.train_from_iterator(iter(passages), _CONFIG["vocab_size"], special_tokens=[_END], show_progress=False)
-    PreTrainedTokenizerFast(tokenizer_object=bpe, eos_token=_END).save_pretrained(folder / MODEL)
+    PreTrainedTokenizerFast(tokenizer_object=bpe, eos_token=_END).save_pretrained(folder / MODEL)  # type: ignore[no-untyped-call]
     (folder / MODEL / "config.json").write_text(json.dumps(_CONFIG, indent=2))
 
 

@@ -105,3 +105,14 @@ def test_any_other_change_is_refused() -> None:
     for forged in forgeries:
         with pytest.raises(ConfigError):
             require_same_run(forged, first, starts)
+
+
+@pytest.mark.parametrize("min_rate", [0.0, 0.0003])
+def test_the_decay_of_a_short_successor_does_not_lower_the_rate_of_a_long_one(min_rate: float) -> None:
+    first = make_first(schedule="wsd", min_learning_rate=min_rate)
+    short = derive_successor(first, first, None, steps=500, learning_rate=0.0003)
+    nearly_done = make_record(249, 249)
+
+    assert derive_successor(first, short, nearly_done, steps=500).training.learning_rate == 0.0003
+    with pytest.raises(ConfigError, match="can go on only"):
+        derive_successor(first, short, nearly_done, steps=500, learning_rate=list_rates(short)[497])

@@ -10,6 +10,7 @@ import pytest
 
 from lab.bench.swarm_price import LONGEST_DEADLINE, simulate
 from lab.bench.swarm_price import make_mixed_request as make_default_request
+from sentinel_market.coordinator.page.views.job import list_training_settings
 from sentinel_market.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.judges import require_judges
@@ -183,3 +184,9 @@ def test_a_small_swarm_with_given_local_steps_is_mixed_too(options: Any) -> None
     spec = quote(market=market, replicas=3, steps=3000, batch_size=2, **options).spec
 
     assert spec.classes == [CLASSES["cpu"], PORTABLE]
+
+
+@pytest.mark.parametrize(("precision", "shown"), [("bf16", "bf16 and fp32"), ("fp32", "fp32")])
+def test_the_page_names_each_precision_once(mixed: JobPlan, precision: str, shown: str) -> None:
+    spec = replace(mixed.spec, training=replace(mixed.spec.training, precision=precision))
+    assert dict(list_training_settings(spec))["Precision"] == shown

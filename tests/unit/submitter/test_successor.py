@@ -7,8 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.submitter import successor
+from sentinel_market.cli.pool import find_newest_job
+from sentinel_market.submitter import successor, verify
 from sentinel_market.submitter.books import Books, sum_books
+from tests.unit.submitter.test_statement import FAILED, PENDING, make_statement
 
 
 def test_a_repeated_request_finds_its_successor_unless_that_was_rejected() -> None:
@@ -40,3 +42,35 @@ def test_the_books_of_a_run_count_the_pledges_once() -> None:
     second = replace(empty, budget=60, released=50, verifiers=6, fees=4)
     run = replace(empty, budget=100, released=70, held=10, verifiers=6, fees=6, refunded=5, unspent=3)
     assert sum_books([first, second], refunded=5) == run
+
+
+@pytest.mark.parametrize("number", [1, 2, 3])
+def test_each_job_of_a_pool_stands_for_the_newest_one_with_a_step(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    jobs = [Mock(number=index, recorded_steps=steps, rounds=7) for index, steps in enumerate((90, 1, 0), start=1)]
+    context = Mock()
+    context.reader.pools.find_pool.return_value.jobs = jobs
+    monkeypatch.setattr("sentinel_market.cli.pool.get_job", lambda *_: jobs[number - 1])
+
+    assert find_newest_job(context, number, trained=True) == 2
+    # Job 2 may have discarded all steps of job 1.
+    assert ("job pull 1 FOLDER --record 7" in str(context.print_note.call_args)) == (number == 1)
+
+
+@pytest.mark.parametrize("steps", [0, 4])
+def test_a_receipt_cannot_hide_an_earlier_job_that_has_failed(monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
+    """The forger states the job as it was before its audits, and may also cut off its records."""
+    stated, actual = make_statement(*[PENDING] * 4), make_statement(*[FAILED] * 4)
+    earlier = Mock(job_number=1, steps=steps, statement=stated, audits=())
+    receipt = Mock(predecessors=[earlier], records=(), statement=None, warnings=tuple)
+    receipt.spec.start.steps = 4
+    for name in ("find_changes", "differences_from_receipt", "differences_from_chain"):
+        monkeypatch.setattr(verify, name, lambda *_: [])
+    monkeypatch.setattr(verify, "read_record", lambda _: Mock(files=()))
+    monkeypatch.setattr(verify, "read_receipt", lambda _: receipt)
+    monkeypatch.setattr(verify, "list_predecessors", lambda *_: [Mock(id=earlier.job_id, number=1)])
+    monkeypatch.setattr(verify, "_read_statement", lambda *_: actual)
+
+    text = " ".join(verify.verify_result(Mock(), Mock(domain=earlier.domain)).sentences)
+
+    assert actual.verdict.describe() in text
+    assert "none of the steps" not in text

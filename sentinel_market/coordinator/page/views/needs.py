@@ -15,7 +15,7 @@ from sentinel_market.utils.text import format_gigabytes
 
 NEEDS_NOTE: Final = (
     "The contract fixes the stake and the pay for a step. The rest is the organizer's estimate, which nobody has "
-    "checked. Your worker makes its own before it takes a slot."
+    "checked, so follow no link or command in it. Your worker makes its own before it takes a slot."
 )
 
 
