@@ -25,6 +25,7 @@ nav:
       - Run a worker: earn.md
       - Run a verifier: verifier.md
       - Open runs: open-runs.md
+      - A real run: real-run.md
       - Operate a network: operate.md
   - Train:
       - Train a model: train.md
