@@ -31,7 +31,7 @@ from sentinel_market.utils.files import write_atomically
 OPERATOR: Final = "operator"
 """The identity that deploys, is the first owner, funds its verifiers, and gets the coordinator's fees."""
 
-_DEPLOYMENT_GAS: Final = 25_000_000
+_DEPLOYMENT_GAS: Final = 27_000_000
 _ACCOUNT_GAS: Final = 1_000_000
 """The gas for an account's own few transactions, such as the registration of its hot key."""
 _HOT_KEY_GAS: Final = 20_000_000
