@@ -259,12 +259,12 @@ class LeaseManager:
         now = self._participant.clock.now()
         may_leave = self._hold_seconds_left == 0  # During the minimum hold, the slot cannot be freed anyway.
         # Verifiers count as missing only after a silent contact period, so this limit is one period shorter.
-        patience = verifier_timeout_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
+        timeout = verifier_timeout_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:
             self._verifiers_missed_at = now
-        elif may_leave and now - self._verifiers_missed_at > patience:
+        elif may_leave and now - self._verifiers_missed_at > timeout:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
 

@@ -172,7 +172,7 @@ def describe_wait(
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
         return _describe_absence(
-            job, verifiers, serving, patience=verifier_timeout_seconds(round_seconds, contact_seconds)
+            job, verifiers, serving, timeout=verifier_timeout_seconds(round_seconds, contact_seconds)
         )
     if awaits_submitter(job, statuses, contact_seconds):
         return (
@@ -293,7 +293,7 @@ def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_sec
 
 
 def _describe_absence(
-    job: Job, verifiers: dict[str, SeenStatus], serving: dict[str, SeenStatus], *, patience: int
+    job: Job, verifiers: dict[str, SeenStatus], serving: dict[str, SeenStatus], *, timeout: int
 ) -> str:
     sentences = []
     for account in job.terms.verifiers:
@@ -308,7 +308,7 @@ def _describe_absence(
         else:
             seconds = job.time - job.accepted_at if seen is None else seen.age
             sentences.append(f"Verifier {short_address(account)} has been out of contact {_for(seconds)}.")
-    leaving = f"workers leave {_within(patience)}" if job.holders else "no worker takes the job"
+    leaving = f"workers leave {_within(timeout)}" if job.holders else "no worker takes the job"
     outlook = f"No step is recorded meanwhile, and {leaving}. Training resumes once enough verifiers are back."
     return " ".join([*sentences, outlook])
 
