@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
+POOL: Final = 1
 ORGANIZER: Final = "organizer"
 BACKERS: Final = {"backer-1": 37, "backer-2": 29, "backer-3": 17, "backer-4": 11, "backer-5": 20}
 """What each backer offers, in percent of the target. The last one offers more than is missing."""

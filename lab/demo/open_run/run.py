@@ -10,10 +10,11 @@ from inspect import GEN_CLOSED, getgeneratorstate
 from pathlib import Path
 from typing import Final
 
-from lab.demo.open_run.cast import BACKERS, JOB_OPTIONS, ORGANIZER, SLOTS, VOLUNTEERS
+from lab.demo.open_run.cast import BACKERS, JOB_OPTIONS, ORGANIZER, POOL, SLOTS, VOLUNTEERS
 from lab.demo.open_run.fates import play_fate
+from lab.demo.open_run.money import BackerSummary
 from lab.demo.open_run.people import NUM_PEERS, People
-from lab.demo.open_run.summary import BackerSummary, describe_summary, find_failures, read_summary
+from lab.demo.open_run.summary import describe_summary, find_failures, read_summary
 from lab.demo.run import conclude
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.tuning import open_terminal
@@ -28,7 +29,6 @@ from testbed.network import LabNetwork
 _DATA: Final = Path(__file__).parents[3] / "docs" / "*.md"
 _NETWORK_OPTIONS: Final = {"faucet_cap": "3"}
 """With Hardhat's gas price, the default cap does not suffice for all people."""
-POOL: Final = 1
 _NUM_VERIFIERS: Final = 2
 """One verifies the job, and the other countersigns the report against the cheat."""
 _STEPS_BETWEEN_LINES: Final = 200

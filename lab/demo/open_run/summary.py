@@ -7,12 +7,12 @@ from functools import partial
 from pydantic import BaseModel
 
 from lab.demo.open_run.cast import BACKERS, SLOTS, STAKE, VOLUNTEERS, Volunteer
+from lab.demo.open_run.money import BackerSummary, Money, read_money
 from lab.demo.open_run.people import People
 from lab.demo.summary import Amount
 from sentinel_market.cli.output import format_table
-from sentinel_market.network.pay import read_pay
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.utils.amounts import currency_symbol, exact_amount, parse_amount, show_amount
+from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 
 
 class WorkerSummary(BaseModel):
@@ -23,7 +23,6 @@ class WorkerSummary(BaseModel):
         paid_leases: How many of its leases were paid. It has come back if there are several.
         best_update: The most steps that one record has paid it.
         stays_to_end: Whether the job's end has ended its last lease.
-        released, held, returned: Its pay at the end. `held` includes frozen pay.
         lost_stake: Its slash and its burnt deposits.
     """
 
@@ -34,20 +33,9 @@ class WorkerSummary(BaseModel):
     steps: int
     best_update: int
     stays_to_end: bool
-    released: Amount
-    held: Amount
-    returned: Amount
     lost_stake: Amount
     slashed: bool
     banned: bool
-
-
-class BackerSummary(BaseModel):
-    """A backer. `refund` is what has arrived in its wallet."""
-
-    name: str
-    pledge: Amount
-    refund: Amount
 
 
 class Summary(BaseModel):
@@ -57,9 +45,6 @@ class Summary(BaseModel):
         first_workers: How many workers the first paid round had on its roster.
         losses: The training loss of the first and of the last round.
         price: The pay for one step.
-        verifier_pay: The verifier's pay for the recorded steps, with its start fee.
-        fees: All that the coordinator has received.
-        remainder: What the pool's account and the vault's escrow still hold after the refunds.
     """
 
     slots: int
@@ -70,35 +55,12 @@ class Summary(BaseModel):
     losses: tuple[float, float]
     price: Amount
     workers: list[WorkerSummary]
-    backers: list[BackerSummary]
-    verifier_pay: Amount
-    fees: Amount
-    remainder: Amount
-
-    @property
-    def pledges(self) -> int:
-        """The sum of all pledges."""
-        return sum(backer.pledge for backer in self.backers)
-
-    @property
-    def pay(self) -> int:
-        """What the workers and the verifier have earned."""
-        return sum(worker.released for worker in self.workers) + self.verifier_pay
-
-    @property
-    def refunds(self) -> int:
-        """The sum of all refunds."""
-        return sum(backer.refund for backer in self.backers)
+    money: Money
 
 
 def read_summary(people: People, history: JobHistory, backers: list[BackerSummary]) -> Summary:
     """Return the summary of a job that is settled, and whose backers are refunded."""
-    chain, job = people.network.reader, history.job
-    block = chain.block_number()
-
-    def get_funds(account: str) -> int:
-        return chain.vault.get_account(account, block=block).balance + chain.token.balance_of(account, block=block)
-
+    job = history.job
     losses = [metrics["loss"] for _, metrics in sorted(history.metrics.items())]
     return Summary(
         slots=len(job.slots),
@@ -109,10 +71,7 @@ def read_summary(people: People, history: JobHistory, backers: list[BackerSummar
         losses=(losses[0], losses[-1]),
         price=job.terms.price,
         workers=[_read_worker(people, history, volunteer) for volunteer in VOLUNTEERS],
-        backers=backers,
-        verifier_pay=job.terms.start_fee + job.recorded_steps * job.terms.verifier_price,
-        fees=get_funds(chain.deployment.coordinator),
-        remainder=get_funds(job.submitter) + chain.reader.call(chain.vault.functions.escrow(), block=block),
+        money=read_money(people, [volunteer.name for volunteer in VOLUNTEERS], backers),
     )
 
 
@@ -120,7 +79,7 @@ def find_failures(summary: Summary) -> list[str]:
     """Return a sentence for each claim of the demo that this run has not met."""
     workers = summary.workers
     speeds = [worker.best_update for worker in workers]
-    left = summary.pledges - summary.pay - summary.fees
+    money = summary.money
     checks = {
         f"the job has {SLOTS} slots, and has started with two workers": (summary.slots, summary.first_workers)
         == (SLOTS, 2),
@@ -128,25 +87,26 @@ def find_failures(summary: Summary) -> list[str]:
         "both compute classes have trained": {kind for worker in workers for kind in worker.classes}
         == {"native", "portable"},
         "the fastest worker has been twice as fast as the slowest": max(speeds) >= 2 * min(speeds),
-        "pay, fees and refunds add up to the pledges": summary.refunds == left and summary.remainder == 0,
+        "pay, fees and refunds add up to the pledges": money.adds_up,
     }
     for worker in workers:
         name = worker.name
+        pay = money.workers[name]
         recorded = worker.steps * summary.price
-        checks[f"all pay of {name} is released or returned"] = worker.released + worker.returned == recorded
+        checks[f"all pay of {name} is released or returned"] = pay["released"] + pay["returned"] == recorded
         if worker.fate == "cheats":
             checks[f"{name} is slashed and banned"] = worker.slashed and worker.banned and worker.lost_stake > 0
-            checks[f"{name} has lost its held pay"] = worker.returned > 0
+            checks[f"{name} has lost its held pay"] = pay["returned"] > 0
             continue
-        checks[f"{name} was paid the one price for each step"] = 0 < worker.released == recorded
+        checks[f"{name} was paid the one price for each step"] = 0 < pay["released"] == recorded
         checks[f"{name} is honest, and keeps its stake"] = not (worker.lost_stake or worker.banned)
         if worker.fate == "leaves":
             checks[f"{name} has left before the end"] = not worker.stays_to_end
         elif worker.fate != "stays":
             checks[f"{name} has come back"] = worker.paid_leases > 1
-    for backer in summary.backers:
+    for backer in money.backers:
         # A share is rounded down, and later shares get the difference.
-        rounding = backer.refund - left * backer.pledge // summary.pledges
+        rounding = backer.refund - money.spending["refunds"] * backer.pledge // money.pledges
         checks[f"{backer.name} has got its share back"] = backer.refund > 0 and 0 <= rounding < len(BACKERS)
     return [f"it is not true that {statement}" for statement, holds in checks.items() if not holds]
 
@@ -156,16 +116,16 @@ def describe_summary(summary: Summary) -> str:
     number = partial(show_amount, unit=False)
     workers = []
     for item in summary.workers:
-        amounts = map(number, (item.released, item.held, item.returned, item.lost_stake))
+        pay = summary.money.workers[item.name]
+        amounts = map(number, (pay["released"], pay["held"] + pay["frozen"], pay["returned"], item.lost_stake))
         workers.append((item.name, " ".join(item.classes), item.fate, item.steps, *amounts))
-    backers = [(item.name, number(item.pledge), number(item.refund)) for item in summary.backers]
-    sums = {"Pay": summary.pay, "Fees": summary.fees, "Refunds": summary.refunds, "Pledges": summary.pledges}
+    backers = [(item.name, number(item.pledge), number(item.refund)) for item in summary.money.backers]
     return "\n\n".join(
         [
             format_table(("WORKER", "CLASS", "FATE", "STEPS", "RELEASED", "HELD", "RETURNED", "STAKE LOST"), workers),
             format_table(("BACKER", "PLEDGE", "REFUND"), backers),
             f"All in {currency_symbol()}. The price of a step is {number(summary.price)}.",
-            "\n".join(f"{label:<8}{exact_amount(amount)}" for label, amount in sums.items()),
+            summary.money.describe(),
         ]
     )
 
@@ -176,7 +136,6 @@ def _read_worker(people: People, history: JobHistory, volunteer: Volunteer) -> W
     updates = [work.steps for record in history.records for work in record.work if work.worker in leases]
     classes = {item for lease in leases for item in history.classes[lease]}
     account = people.network.reader.vault.get_account(address)
-    pay = read_pay(people.network.reader, history.job, address).amounts
     return WorkerSummary(
         name=volunteer.name,
         fate=volunteer.fate,
@@ -185,9 +144,6 @@ def _read_worker(people: People, history: JobHistory, volunteer: Volunteer) -> W
         steps=sum(updates),
         best_update=max(updates, default=0),
         stays_to_end=any(lease.ends_at >= history.job.ends_at for lease in leases.values()),
-        released=pay["released"],
-        held=pay["held"] + pay["frozen"],
-        returned=pay["returned"],
         lost_stake=parse_amount(STAKE) - account.stake,
         slashed=any(lease.slashed for lease in leases.values()),
         banned=account.banned,

@@ -11,13 +11,14 @@ from typing import Final
 from pydantic import BaseModel
 
 import sentinel_market
+from lab.demo.open_run.money import Money
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import MODEL, RECIPE, STEP_TOKENS, TRAIN, VALIDATION
-from lab.demo.real_run.summary import SUMMARY_FILE, Money, Summary
+from lab.demo.real_run.summary import SUMMARY_FILE, Summary
 from sentinel_market.cli.output import format_table
 from sentinel_market.train.evaluation.inference import generate_text
 from sentinel_market.train.output.record import RECORD_FILE, read_record
-from sentinel_market.utils.amounts import exact_amount, show_amount
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
 
@@ -70,7 +71,7 @@ def write_report(folder: Path, summary: Summary, money: Money) -> str:
     write_atomically(folder / "real-run.svg", draw_figure(summary, local_losses))
 
     paragraphs = [_describe_model(folder, SWARM), _describe_model(folder, LOCAL)]
-    paragraphs += [_describe_jobs(summary), _describe_bill(summary), _describe_books(money)]
+    paragraphs += [_describe_jobs(summary), _describe_bill(summary), money.describe()]
     report = "\n\n".join(paragraphs)
     write_atomically(folder / "report.txt", report + "\n")
     return report
@@ -116,8 +117,3 @@ def _describe_bill(summary: Summary) -> str:
     rows.append(("steps", f"{summary.jobs[0].planned_steps:,}", f"{summary.steps:,}"))
     rows.append(("minutes", f"{summary.quoted_seconds / 60:.0f}", f"{(trained_at - accepted_at) / 60:.0f}"))
     return format_table(("", "QUOTE", "BILL"), rows)
-
-
-def _describe_books(money: Money) -> str:
-    amounts = money.spending | {"pledges": money.pledges}
-    return "\n".join(f"{name:<10}{exact_amount(amount)}" for name, amount in amounts.items())

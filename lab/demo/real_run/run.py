@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
-from lab.demo.open_run.cast import BACKERS, ORGANIZER
+from lab.demo.open_run.cast import BACKERS, ORGANIZER, POOL
+from lab.demo.open_run.money import read_money
 from lab.demo.open_run.people import NUM_PEERS, People
-from lab.demo.open_run.run import POOL, Tell, fund_pool, refund_backers
+from lab.demo.open_run.run import Tell, fund_pool, refund_backers
 from lab.demo.real_run.inputs import MODEL, RECIPE, TRAIN, VALIDATION, fetch_novels, write_inputs
 from lab.demo.real_run.report import SWARM, list_local_arguments, take_screenshot
-from lab.demo.real_run.summary import CHEAT, SUMMARY_FILE, Event, Summary, read_job, read_money
+from lab.demo.real_run.summary import CHEAT, SUMMARY_FILE, Event, Summary, read_job
 from lab.demo.run import make_run_folder
 from sentinel_market.network.join import parse_join_line
 from sentinel_market.protocol.market import Lease

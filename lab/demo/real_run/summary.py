@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from pydantic import BaseModel
 
 from lab.demo.open_run.cast import VOLUNTEERS
-from lab.demo.open_run.people import People
-from lab.demo.open_run.run import POOL
-from lab.demo.open_run.summary import BackerSummary
+from lab.demo.open_run.money import Money
 from lab.demo.summary import Amount
-from sentinel_market.network.pay import read_pay
-from sentinel_market.submitter.books import read_books
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 
@@ -54,37 +50,6 @@ class JobSummary(BaseModel):
     findings: dict[str, str]
     lost_stake: dict[str, Amount]
     cost: dict[str, Amount]
-
-
-class Money(BaseModel):
-    """Where the pledges are at the end.
-
-    Attributes:
-        workers: Each worker's pay, by its state.
-        fees: All that the coordinator has received.
-        remainder: What the pool's account and the vault's escrow still hold.
-    """
-
-    backers: list[BackerSummary]
-    workers: dict[str, dict[str, Amount]]
-    verifier_pay: Amount
-    fees: Amount
-    remainder: Amount
-
-    @property
-    def pledges(self) -> int:
-        """The sum of all pledges."""
-        return sum(backer.pledge for backer in self.backers)
-
-    @property
-    def spending(self) -> dict[str, int]:
-        """The amounts that must add up to the pledges."""
-        return {
-            "workers": sum(pay["released"] for pay in self.workers.values()),
-            "verifier": self.verifier_pay,
-            "fees": self.fees,
-            "refunds": sum(backer.refund for backer in self.backers),
-        }
 
 
 class Summary(BaseModel):
@@ -142,30 +107,6 @@ def read_job(history: JobHistory, names: Mapping[str | None, str]) -> JobSummary
     )
 
 
-def read_money(people: People, workers: Sequence[str], backers: list[BackerSummary]) -> Money:
-    """Read from the chain what everybody has got, once the backers are refunded."""
-    chain = people.network.reader
-    pool = chain.pools.get_pool(POOL)
-
-    def get_funds(account: str) -> int:
-        return chain.vault.get_account(account).balance + chain.token.balance_of(account)
-
-    worker_pay: dict[str, dict[str, int]] = {}
-    for name in workers:
-        pay: Counter[str] = Counter()
-        for job in pool.jobs:
-            pay.update(read_pay(chain, job, people.get_account(name)).amounts)
-        worker_pay[name] = pay
-    escrow = chain.reader.call(chain.vault.functions.escrow(), block=chain.block_number())
-    return Money(
-        backers=backers,
-        workers=worker_pay,
-        verifier_pay=sum(read_books(job, chain.deployment.coordinator_fee_bps).verifiers for job in pool.jobs),
-        fees=get_funds(chain.deployment.coordinator),
-        remainder=get_funds(pool.account) + escrow,
-    )
-
-
 def find_failures(summary: Summary, money: Money) -> list[str]:
     """Return a sentence for each claim that a finished run has not met."""
     first, successor = summary.jobs
@@ -175,8 +116,7 @@ def find_failures(summary: Summary, money: Money) -> list[str]:
         "only the cheat has lost stake": {*first.lost_stake, *successor.lost_stake} == {CHEAT},
         "every owed audit is proven": all(job.proven_audits == job.owed_audits for job in summary.jobs),
         "connections were cut": summary.num_cuts > 0,
-        "pay, fees and refunds add up to the pledges": sum(money.spending.values()) == money.pledges,
+        "pay, fees and refunds add up to the pledges": money.adds_up,
         "the bill is what the backers have paid": successor.cost["total"] == money.pledges - money.spending["refunds"],
-        "the pool is empty": money.remainder == 0,
     }
     return [f"it is not true that {statement}" for statement, holds in checks.items() if not holds]

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from lab.demo.open_run.cast import BACKERS, SLOTS, VOLUNTEERS
-from lab.demo.open_run.summary import BackerSummary, Summary, WorkerSummary, find_failures
+from lab.demo.open_run.money import BackerSummary, Money
+from lab.demo.open_run.summary import Summary, WorkerSummary, find_failures
 
 
 def make_summary() -> Summary:
@@ -21,15 +22,16 @@ def make_summary() -> Summary:
             steps=20,
             best_update=int(9 / volunteer.step_seconds),
             stays_to_end=volunteer.fate != "leaves",
-            released=30 if volunteer.fate == "cheats" else 60,
-            held=0,
-            returned=30 if volunteer.fate == "cheats" else 0,
             lost_stake=int(volunteer.fate == "cheats"),
             slashed=volunteer.fate == "cheats",
             banned=volunteer.fate == "cheats",
         )
         for volunteer in VOLUNTEERS
     ]
+    pay = {worker.name: {"released": 60, "held": 0, "returned": 0} for worker in workers}
+    pay["worker-5"] |= {"released": 30, "returned": 30}
+    backers = [BackerSummary(name=name, pledge=200, refund=100) for name in BACKERS]
+    money = Money(backers=backers, workers=pay, verifier_pay=100, fees=10, remainder=0)
     return Summary(
         slots=SLOTS,
         steps=3000,
@@ -39,10 +41,7 @@ def make_summary() -> Summary:
         losses=(5.0, 3.0),
         price=3,
         workers=workers,
-        backers=[BackerSummary(name=name, pledge=200, refund=100) for name in BACKERS],
-        verifier_pay=100,
-        fees=10,
-        remainder=0,
+        money=money,
     )
 
 
@@ -51,8 +50,8 @@ def make_summary() -> Summary:
     [
         ("run", {"first_workers": 7}, "started with two workers"),
         ("run", {"losses": (5.0, 5.0)}, "the loss has fallen"),
-        ("run", {"remainder": 1}, "add up to the pledges"),
-        ("run", {"fees": 11}, "add up to the pledges"),
+        ("money", {"remainder": 1}, "add up to the pledges"),
+        ("money", {"fees": 11}, "add up to the pledges"),
         ("worker-", {"classes": ["native"]}, "both compute classes"),
         ("worker-", {"best_update": 8}, "twice as fast"),
         ("worker-1", {"lost_stake": 1}, "worker-1 is honest"),
@@ -61,18 +60,21 @@ def make_summary() -> Summary:
         ("worker-3", {"paid_leases": 1}, "worker-3 has come back"),
         ("worker-4", {"paid_leases": 1}, "worker-4 has come back"),
         ("worker-5", {"slashed": False}, "worker-5 is slashed"),
-        ("worker-5", {"released": 60, "returned": 0}, "worker-5 has lost its held pay"),
-        ("worker-5", {"held": 3, "returned": 27}, "worker-5 is released or returned"),
-        ("backer-1", {"refund": 99}, "backer-1 has got its share"),
+        ("pay", {"released": 60, "returned": 0}, "worker-5 has lost its held pay"),
+        ("pay", {"held": 3, "returned": 27}, "worker-5 is released or returned"),
+        ("backer-1", {"refund": 98}, "backer-1 has got its share"),
     ],
 )
 def test_each_claim_can_fail(who: str, changes: dict[str, Any], failure: str) -> None:
-    """`who` is the run, or the start of the names of those who change."""
+    """`who` is the run, its money, the cheat's pay, or the start of the names of those who change."""
     summary = make_summary()
     assert find_failures(summary) == []
 
     fields = summary.model_dump()
-    for part in (fields, *fields["workers"], *fields["backers"]):
-        if part.get("name", "run").startswith(who):
+    money = fields["money"]
+    parts = {"run": fields, "money": money, "pay": money["workers"]["worker-5"]}
+    parts |= {person["name"]: person for person in (*fields["workers"], *money["backers"])}
+    for name, part in parts.items():
+        if name.startswith(who):
             part.update(changes)
     assert failure in "\n".join(find_failures(Summary.model_validate(fields)))

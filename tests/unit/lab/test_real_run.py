@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from lab.demo.open_run.summary import BackerSummary
+from lab.demo.open_run.money import BackerSummary, Money
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import TRAIN, VALIDATION, write_inputs
-from lab.demo.real_run.summary import CHEAT, JobSummary, Money, Summary, find_failures
+from lab.demo.real_run.summary import CHEAT, JobSummary, Summary, find_failures
 from sentinel_market.utils.errors import UserError
 
 FIRST = JobSummary(
