@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import train_pipeline_step

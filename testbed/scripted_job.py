@@ -31,11 +31,11 @@ from torch import Tensor
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection, StartSection
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import encode_update, save_output
 from sentinel_market.engine.steps.stage import Stage

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import load_output, max_output_bytes, save_output
 from sentinel_market.engine.steps.pipeline import PipelineLink, boundary_shape, decode_input, encode_output
 from sentinel_market.engine.steps.step import Update

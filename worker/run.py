@@ -18,9 +18,10 @@ from typing import Any, NoReturn, TypeVar, cast
 import torch
 
 from sentinel_market.engine.config.boundaries import Direction
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, ShardError
-from sentinel_market.engine.steps.inputs import list_shards, train_batch, training_config
+from sentinel_market.engine.steps.inputs import list_shards, train_batch
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import decode_update, encode_update, max_update_bytes
 from sentinel_market.engine.steps.step import Update, compute_update

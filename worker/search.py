@@ -236,7 +236,7 @@ class JobSearch:
         if self._only_job is None or self._only_job == job.number:
             return True
         chain = self._participant.chain
-        if job.number < self._only_job or chain.pools.find_pool(job) is None:
+        if job.number < self._only_job or chain.pools.find_pool_number(job) is None:
             return False
         named_id = chain.market.find_job_id(self._only_job)
         return named_id is not None and chain.market.get_job(named_id).submitter == job.submitter

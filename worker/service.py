@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller

@@ -12,8 +12,8 @@ from __future__ import annotations
 import logging
 from functools import cached_property, partial
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.estimates.machines import workload_on

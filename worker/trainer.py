@@ -7,8 +7,7 @@ from typing import Final
 
 import torch
 
-from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import run_passes
 from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets

@@ -23,10 +23,11 @@ from lab.bench.peft_loop import PeftLoop
 from lab.bench.programs import cpu_seconds
 from lab.demo.plan import DATA
 from sentinel_market.engine.config.spec import Precision
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import get_parameter_specs
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch, validation_batch
 from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.client import Client

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from lab.attacks.weights import CHEAP_WEIGHTS, make_cheap
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from testbed.corpus import small_llama, standard_library

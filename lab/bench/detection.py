@@ -23,8 +23,9 @@ from lab.attacks.updates import HISTORY_SIZE, PAPER_ATTACKS, PIPELINE_KINDS
 from lab.bench.paper_jobs import SEQ_LEN, Setup
 from lab.harness.tables import print_table
 from sentinel_market.engine.compute.classes import class_settings
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import Update, compute_pipeline_updates
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import present_tensors

@@ -21,10 +21,10 @@ from transformers import AutoModelForCausalLM
 from lab.bench.learning import Trial, make_spec, train
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus, token_ids
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.train.output.weights import trained_tensors, write_full_model

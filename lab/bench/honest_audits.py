@@ -24,9 +24,10 @@ import torch
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.node.job_process import JobProcess, native_class

@@ -32,11 +32,12 @@ from sentinel_market.engine.config.spec import (
     TrainingSection,
     TrainSpec,
 )
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps import merge
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
 from testbed.corpus import small_llama, standard_library

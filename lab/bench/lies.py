@@ -25,12 +25,13 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.models.architecture import get_meta_model
 from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, Merge, merge_round
 from sentinel_market.engine.steps.step import compute_update, mean_loss, run_passes
 from sentinel_market.engine.values.batches import Batch, make_batch

@@ -11,9 +11,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import GradientBits
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.batches import Batch

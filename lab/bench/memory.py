@@ -32,8 +32,9 @@ from torch import Tensor
 from lab.bench.programs import VERIFIER, RunningJob, make_spec, post_job, process_tree
 from lab.harness.tables import print_table
 from sentinel_market.engine.compute.device import Devices
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Merge, apply_merged, merge_round
 from sentinel_market.engine.steps.payloads import encode_update
 from sentinel_market.engine.steps.step import compute_update

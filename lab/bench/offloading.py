@@ -27,11 +27,11 @@ from torch import Tensor
 from lab.bench import price_table, swarm_price
 from lab.harness.step_count import time_kernel
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection, Precision
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.models.layout import ALIGNMENT
 from sentinel_market.engine.optim import state
 from sentinel_market.engine.stages.copier import Copier
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage

@@ -22,9 +22,10 @@ from lab.attacks.swarm import SwarmCheat, place_cheats
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import DataSection, ParallelismSection, TrainingSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job_process import native_class

@@ -20,9 +20,9 @@ from lab.harness.tables import print_table
 from sentinel_market.engine.compute import attention, chunks, products
 from sentinel_market.engine.compute.classes import apply_settings, portable_class
 from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.conformance.vectors import StepCase, temporary_store
 from sentinel_market.engine.layers.base_weights import layers
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.objectives import losses
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory

@@ -20,10 +20,10 @@ import torch
 
 from sentinel_market.engine.compute import fusion
 from sentinel_market.engine.compute.fusion import Implementation, use_implementation
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.conformance import vectors
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory, speed
 from sentinel_market.estimates.fitting import fit_workload

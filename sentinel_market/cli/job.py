@@ -267,8 +267,8 @@ job_group.add_command(refund)
 
 
 def _name_submitter(context: CommandContext, job: Job) -> str:
-    pool = context.reader.pools.find_pool(job)
-    return f"pool {pool.number}" if pool else context.display_name(job.submitter)
+    number = context.reader.pools.find_pool_number(job)
+    return f"pool {number}" if number else context.display_name(job.submitter)
 
 
 def _read_state(context: CommandContext, job: Job) -> str:

@@ -15,8 +15,8 @@ from itertools import takewhile, tee
 from pathlib import Path
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint, checkpoint_file_bytes
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.merge import apply_merged
 from sentinel_market.engine.steps.payloads import decode_gradient, decode_merged, max_update_bytes, merged_config
 from sentinel_market.engine.steps.stage import StageLayout

@@ -11,7 +11,7 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import Final
 
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.utils.errors import ConfigError
@@ -46,8 +46,8 @@ def derive_successor(
     # A short successor decays early, and must not pass its last rate on to a long one. So the rate is at least a tenth
     # of the one that the first job has with as many steps left.
     proposed_end = first.start.steps + first.training.steps
-    proposed_rate = TrainingConfig.from_spec(first).peak_after(max(first.start.steps, proposed_end - steps))
-    reached_rate = max(TrainingConfig.from_spec(earlier).peak_after(start.steps), _reduce_fully(proposed_rate))
+    proposed_rate = training_config(first).peak_after(max(first.start.steps, proposed_end - steps))
+    reached_rate = max(training_config(earlier).peak_after(start.steps), _reduce_fully(proposed_rate))
     rate = reached_rate if learning_rate is None else learning_rate
     tenth = _reduce_fully(first.training.learning_rate)
     lowest_rate = min(tenth, reached_rate)

@@ -22,11 +22,11 @@ from sentinel_market.engine.config.manifest import (
     find_weights_offset,
     with_manifest,
 )
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import require_valid_architecture
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import checkpoint_file_bytes
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.payloads import decode_completions, max_update_bytes
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.values.completions import Completions

@@ -491,7 +491,8 @@ def raise_if_failed(
             "`sentinel job continue`, and keep that command running"
         )
     if job.closes_for_lack_of_workers:
-        advice = "" if chain.pools.find_pool(job) else "; offer more with --price"  # A pool's prices are fixed.
+        # A pool's prices are fixed.
+        advice = "" if chain.pools.find_pool_number(job) else "; offer more with --price"
         raise FatalError(f"{ended}, because it had no worker for a day{advice}")
     cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
     raise FatalError(f"{ended}, because it {cause}")

@@ -172,7 +172,7 @@ def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenSt
     planned_seconds = job.terms.steps * planned_step_seconds(history.spec) / history.spec.parallelism.replicas
     max_silence = max(CONTACT_PERIODS_TO_LEAVE * contact_seconds, _SILENCE_SHARE * planned_seconds)
     if wait and is_running and verifier_silence(job, statuses) > max_silence:
-        if history.chain.pools.find_pool(job):  # A backer who continued the job would pay alone.
+        if history.chain.pools.find_pool_number(job):  # A backer who continued the job would pay alone.
             return f"{wait} To make way for a successor or the refunds, run `sentinel job close {job.number}`."
         return f"{wait} To change the verifier, run `sentinel job continue {job.number}`."
     return wait

@@ -18,12 +18,13 @@ from sentinel_market.engine.compute.device import is_cpu
 from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.engine.config.metrics import StepMetrics
 from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.conformance.self_test import check_optimizer, enter_implementation, require_implementation
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import encode_merged

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report, pad_address

@@ -16,10 +16,11 @@ from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.steps.episodes import ScriptedResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.objectives.grpo import QUALIFYING_INDEX
 from sentinel_market.engine.steps.pipeline import boundary_shape
 from sentinel_market.engine.steps.stage import Stage

@@ -61,7 +61,7 @@ class MemoryChain:
 
     def __init__(self, terms: Terms | None, clock: Clock, **constants: Any) -> None:
         self.market = self.registry = self.vault = self.court = self
-        self.pools = SimpleNamespace(find_pool=lambda _job: None)
+        self.pools = SimpleNamespace(find_pool=lambda _job: None, find_pool_number=lambda _job: None)
         self.domain = Domain(chain_id=1, market=_CONTRACT, court=_CONTRACT)
         contracts = dict.fromkeys(CONTRACTS, _CONTRACT)
         self.network = Network(chain_id=1, contracts=contracts, abi_version="", rpc=(), contact_seconds=CONTACT_SECONDS)

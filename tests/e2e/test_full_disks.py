@@ -17,8 +17,9 @@ import pytest
 from lab.bench.programs import VERIFIER, make_spec, post_job, process_tree
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.manifest import CheckpointManifest
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.estimates.memory import RESIDENT

@@ -18,8 +18,9 @@ import sentinel_market
 from lab.bench.peft_loop import PeftLoop
 from sentinel_market.cli.main import cli
 from sentinel_market.engine.config.fields import read_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.initialization import make_initial_weights
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import read_record

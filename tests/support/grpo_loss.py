@@ -20,10 +20,11 @@ import torch
 
 from lab.bench.peft_loop import lora_config
 from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.objectives.grpo import make_policy_batch
 from sentinel_market.engine.steps.step import Update, run_passes

@@ -13,12 +13,13 @@ from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.steps.step import evaluate, train_pipeline_step
 from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.estimates import memory

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.protocol.limits import MIN_COMPARED_UPDATES, PROBING_TIME_SHARE

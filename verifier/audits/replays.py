@@ -14,7 +14,8 @@ from typing import cast
 
 from torch import Tensor
 
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.tensors import list_file_parts, load_tensors
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.session import JobSession

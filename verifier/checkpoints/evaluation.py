@@ -17,7 +17,8 @@ from torch import Tensor
 
 from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.engine.config.spec import PPM
-from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import measure_batch, summarize_measurements
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.tensors import NonFiniteError

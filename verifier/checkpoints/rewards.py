@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import SamplingSection
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.objectives.grpo import compute_greedy_rewards
 from sentinel_market.engine.values.completions import Prompts
 from sentinel_market.node.exchange import RemoteResponder, ask_submitter

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from torch import Tensor
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints.manager import CheckpointManager

@@ -164,7 +164,7 @@ def _find_model_marker(participant: Participant, job: Job) -> Path:
 
 
 def _needs_judges(participant: Participant, job: Job, spec: JobSpec) -> bool:
-    return pool_needs_judges(spec) and participant.chain.pools.find_pool(job) is not None
+    return pool_needs_judges(spec) and participant.chain.pools.find_pool_number(job) is not None
 
 
 def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState:

@@ -7,8 +7,9 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Sequences
-from sentinel_market.engine.steps.inputs import read_corpus, training_config
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.engine.steps.row_check import count_possible_rows, has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.node.catch_up import CheckpointSource

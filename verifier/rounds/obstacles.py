@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import max_update_bytes
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.outbox import read_blob

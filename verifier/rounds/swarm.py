@@ -16,8 +16,9 @@ from typing import Final
 
 from torch import Tensor
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch, training_config
+from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.payloads import encode_merged
 from sentinel_market.engine.steps.step import compute_pipeline_updates

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback

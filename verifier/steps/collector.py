@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from torch import Tensor
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
 from sentinel_market.engine.steps.stage import Stage

@@ -14,7 +14,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import decode_gradient, max_output_bytes, max_update_bytes
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.node.outbox import read_blob, store_blob

@@ -18,8 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.session import JobSession

@@ -15,8 +15,9 @@ from typing import Final
 
 from torch import Tensor
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.exchange import PostedQuestion, RemoteResponder, fetch_answer, read_exchange
 from sentinel_market.node.snapshot import JobSnapshot

@@ -65,7 +65,7 @@ class RunReader(ViewReader):
         ranked = sorted(filter(_is_current, pools), key=lambda pool: (-pool.pledged, pool.number))
         runs = []
         for pool in ranked:
-            run = self._summarize_run(pool)
+            run = self._summarize_run(pool, self._place_jobs(_list_jobs(pool)))
             if not run.problem:
                 runs.append(run)
             if len(runs) == MAX_LISTED:
@@ -95,7 +95,7 @@ class RunReader(ViewReader):
         rows = self._place_jobs(jobs)
         start_fees = show_amount(terms.start_fee * len(terms.verifiers))
         return RunDetailView(
-            summary=self._summarize_run(pool),
+            summary=self._summarize_run(pool, rows),
             organizer=pool.organizer,
             min_pledge=brief_amount(pool.min_pledge, is_needed=True),
             terms=list_terms(terms),
@@ -114,7 +114,7 @@ class RunReader(ViewReader):
             fee_bps=self._fee_bps,
             needs=self._list_needs(pool),
             needs_note=NEEDS_NOTE,
-            samples=self._read_generation(jobs, rows),
+            generation=self._read_generation(jobs, rows),
             limits=(*BACKER_LIMITS, f"Once a job is accepted, start fees of {start_fees} are never refunded."),
             warnings=list_price_warnings(prices),
             chain=build_chain_view(network),
@@ -149,11 +149,11 @@ class RunReader(ViewReader):
                 return GenerationView(job=job.number, steps=message.steps, verifier=verifier, texts=texts)
         return None
 
-    def _summarize_run(self, pool: Pool) -> RunSummary:
+    def _summarize_run(self, pool: Pool, rows: Sequence[RunJobView]) -> RunSummary:
         _, plan, problem = self._read_opening(pool)
         jobs = _list_jobs(pool)
         job = jobs[-1] if jobs else None
-        newest = self._place_jobs(jobs)[-1] if jobs else None
+        newest = rows[-1] if rows else None
         points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS) if job else []
         return RunSummary(
             number=pool.number,

@@ -44,7 +44,7 @@ export function renderRun([run, commands], _choices, session) {
   const whole = hasStarted && { ...job, ...run.curves, posted_at: run.jobs[0].posted_at };
   const main = [
     plan && purposeCard(plan.proposal),
-    hasStarted && [curveCard(whole, run.curves.restarts), samplesCard(run)],
+    hasStarted && [curveCard(whole, run.curves.restarts), generationCard(run)],
     modelCard(run, commands),
     backingCard(run, commands, session),
     hasStarted && [jobsCard(run), isSwarm(job) && payCard("Workers' pay", run.pay), paidWorkersCard(run)],
@@ -104,15 +104,15 @@ function purposeCard({ about, sources }) {
   );
 }
 
-function samplesCard({ samples, jobs }) {
-  if (!samples?.texts.length) return null;
-  const firstStep = jobs.find(({ summary }) => summary.number === samples.job)?.first_step ?? 0;
+function generationCard({ generation, jobs }) {
+  if (!generation?.texts.length) return null;
+  const firstStep = jobs.find(({ summary }) => summary.number === generation.job)?.first_step ?? 0;
   const hint = [
-    `The model at step ${formatCount(firstStep + samples.steps)} continues the bold text, as reported by `,
-    accountLink(samples.verifier),
+    `The model at step ${formatCount(firstStep + generation.steps)} continues the bold text, as reported by `,
+    accountLink(generation.verifier),
     ". Nobody has checked it. Do not trust its links or commands.",
   ];
-  const texts = samples.texts.map(({ prompt, completion }) => quote(strong(prompt), completion));
+  const texts = generation.texts.map(({ prompt, completion }) => quote(strong(prompt), completion));
   return card("Samples", { hint }, texts);
 }
 

@@ -1,4 +1,4 @@
-"""The hyperparameters and the learning rate schedule of a step. `steps.inputs` derives them from a spec."""
+"""The hyperparameters and the learning rate schedule of a step. Start at `training_config`."""
 
 from __future__ import annotations
 
@@ -27,19 +27,6 @@ class TrainingConfig(TrainingSection):
     steps_before: int = 0
     earliest_decay: int = 0
     clears_momentum: bool = False
-
-    @classmethod
-    def from_spec(cls, spec: TrainSpec) -> TrainingConfig:
-        """Return the settings of a run's steps."""
-        settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
-        return cls(
-            **settings,
-            seed=spec.seed,
-            replicas=spec.parallelism.replicas,
-            steps_before=spec.start.steps,
-            earliest_decay=spec.start.earliest_decay,
-            clears_momentum=spec.start.clears_momentum,
-        )
 
     @property
     def has_outer_momentum(self) -> bool:
@@ -88,6 +75,19 @@ class TrainingConfig(TrainingSection):
         progress = min(1.0, (step - last_peak) / span) if span > 0 else 1.0
         share = 0.5 * (1.0 + _cosine(math.pi * progress)) if self.schedule == "cosine" else 1.0 - progress
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
+
+
+def training_config(spec: TrainSpec) -> TrainingConfig:
+    """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
+    settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
+    return TrainingConfig(
+        **settings,
+        seed=spec.seed,
+        replicas=spec.parallelism.replicas,
+        steps_before=spec.start.steps,
+        earliest_decay=spec.start.earliest_decay,
+        clears_momentum=spec.start.clears_momentum,
+    )
 
 
 def _cosine(x: float) -> float:

@@ -1,6 +1,6 @@
-"""Derive the training config, the corpus and the batches from a `TrainSpec`.
+"""Derive the corpus and the batches from a `TrainSpec`.
 
-Training and replay both call these functions, so they use the same settings and the same batch for each step.
+Training and replay both call these functions, so they use the same batch for each step.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.config.spec import TrainSpec, shard_rows
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shards import Fetch, make_shard_reader, open_local_shards
 from sentinel_market.engine.models.layout import flat_size
@@ -22,11 +22,6 @@ from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
 from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets, order_rows
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
-
-
-def training_config(spec: TrainSpec) -> TrainingConfig:
-    """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
-    return TrainingConfig.from_spec(spec)
 
 
 def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corpus:

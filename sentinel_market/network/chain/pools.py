@@ -46,9 +46,13 @@ class Pools(ContractClient):
         """Return up to `limit` pools, newest first."""
         return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]
 
+    def find_pool_number(self, job: Job) -> int | None:
+        """Like `find_pool`, but return only the number, which needs a single call."""
+        return int(self._reader.call(self.functions.poolOfAccount(job.submitter))) or None
+
     def find_pool(self, job: Job) -> Pool | None:
         """Return the pool that has paid for a job, or None if an ordinary account has paid."""
-        number = self._reader.call(self.functions.poolOfAccount(job.submitter))
+        number = self.find_pool_number(job)
         return self.get_pool(number) if number else None
 
     def find_opened_pool(self, organizer: str, job_file: str) -> Pool | None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from sentinel_market.engine.config.metrics import EPISODE_ENDS, StepMetrics, ValidationPoint
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 
 _PAIR_METRICS: Final = ("rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies")
 _COMPLETION_METRICS: Final = ("frac_reward_zero_std", "completions/mean_length", "completions/clipped_ratio", "entropy")

@@ -20,9 +20,10 @@ from sentinel_market.engine.compute.device import list_devices
 from sentinel_market.engine.config.fields import DATA, get_options, validate_values
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.shards import has_local_shards
 from sentinel_market.engine.models.architecture import normalize_architecture
-from sentinel_market.engine.steps.inputs import read_corpus, training_config
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions

@@ -9,9 +9,9 @@ from typing import Final
 
 from sentinel_market.engine.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import get_meta_model
 from sentinel_market.engine.models.layout import has_frozen_embedding
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.estimates.memory import MemoryPlan
 from sentinel_market.train.output.record import RECORD_FILE
 from sentinel_market.train.planning.plan import TrainPlan

@@ -132,7 +132,7 @@ def test_successors_are_one_run_without_their_discarded_steps(parties: Parties, 
     assert (view["curves"]["validation_curve"], view["curves"]["restarts"]) == ([[2, 5], [4, 4], [7, 3]], [[4, 4]])
     assert (view["summary"]["trained_steps"], view["summary"]["loss"], view["checkpoint"]) == (7, 3, f"{3:064}")
     assert view["workers"] == [{"account": worker.account, "steps": 11, "earned": "1.10 TEST"}]
-    assert (view["samples"]["job"], view["samples"]["steps"]) == (1, 4)
+    assert (view["generation"]["job"], view["generation"]["steps"]) == (1, 4)
     assert view["pay"]["released"] == {"amount": "1.10 TEST", "steps": 11}
     assert dict(view["books"])["Unspent"] == show_amount(pools.quote_successor(number, 1)[0])
 
@@ -146,7 +146,7 @@ def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties:
     assert f"of width {SPEC.model.dim}, " in view["summary"]["plan"]["architecture"]
     assert (needs["RAM"], needs["Traffic"]) == ("4.0 GB free", "2.0 GB down and 1.0 GB up a day")
     assert needs["Pay"] == "0.10 TEST for a step, or about 10.00 TEST an hour on CPU"
-    assert view["samples"] is None
+    assert view["generation"] is None
 
     verifier, worker = parties.verifiers[0], parties.workers[0]
     job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
@@ -156,9 +156,9 @@ def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties:
         server.post(worker, GenerationMessage(job=job.id, steps=8, completions=("forged",) * 3))
     for steps in (8, 4, 9):  # No record has nine steps.
         server.post(verifier, GenerationMessage(job=job.id, steps=steps, completions=(f" {steps} é",) * 3))
-    samples = get_json(server, f"runs/{number}")["samples"]
-    assert (samples["steps"], samples["verifier"]) == (8, verifier.account)
-    assert samples["texts"][0] == {"prompt": "The", "completion": " 8 é"}
+    generation = get_json(server, f"runs/{number}")["generation"]
+    assert (generation["steps"], generation["verifier"]) == (8, verifier.account)
+    assert generation["texts"][0] == {"prompt": "The", "completion": " 8 é"}
 
 
 def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> None:

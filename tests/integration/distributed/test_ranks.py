@@ -18,10 +18,11 @@ from torch.distributed.tensor import DTensor
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import get_layers, get_meta_model
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.sharding import require_shardable
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.batches import Batch

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.episodes import MakeResponder
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.settlement import StepTotals

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.protocol.messages import ValidationLossMessage
 from testbed.honest import build_stages
 from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market, make_spec

@@ -11,10 +11,10 @@ import torch
 from lab.bench.price_table import CONFIGS
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection, SamplingSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.models.layout import flat_size
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.completions import Completions
 from sentinel_market.estimates import memory

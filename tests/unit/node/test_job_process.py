@@ -17,8 +17,9 @@ import torch
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback, compute_update
 from sentinel_market.estimates.memory import RESIDENT, MemoryPlan, choose_memory_plan, streamed_bytes_per_step

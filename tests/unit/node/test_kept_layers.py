@@ -12,11 +12,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.models.architecture import get_layers, with_architecture
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.node import rank
 from testbed.models import load_test_model, write_model

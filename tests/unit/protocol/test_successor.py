@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.spec import StartSection
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.successor import derive_successor, require_same_run
@@ -28,7 +28,7 @@ def make_record(*cursors: int, checkpoint: str = DIGEST) -> RoundRecord:
 
 
 def list_rates(spec: JobSpec) -> list[float]:
-    return list(map(TrainingConfig.from_spec(spec).learning_rate_at, range(spec.training.steps)))
+    return list(map(training_config(spec).learning_rate_at, range(spec.training.steps)))
 
 
 @pytest.mark.parametrize("schedule", ["cosine", "linear", "wsd", "constant"])

@@ -19,12 +19,12 @@ def without_incidents(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.submitter.progress.describe_incidents", lambda _: [])
 
 
-def read(wait: Wait, *, planned_seconds: int = 600, silence: int = 0, pool: Mock | None = None) -> JobProgress:
+def read(wait: Wait, *, planned_seconds: int = 600, silence: int = 0, pool: int | None = None) -> JobProgress:
     spec, job = make_spec(), accepted_job([0])
     job = replace(job, terms=replace(job.terms, steps=round(planned_seconds / planned_step_seconds(spec))))
     history = Mock(job=job, steps_seen=0, failure="", metrics={}, validation=[])
     history.spec = spec
-    history.chain.pools.find_pool.return_value = pool
+    history.chain.pools.find_pool_number.return_value = pool
     history.chain.network.contact_seconds = CONTACT_SECONDS
     return read_progress(history, [verifier_status("working", age=silence)], wait)
 
@@ -38,7 +38,7 @@ def test_a_longer_job_waits_longer_before_it_advises_another_verifier(planned_se
 
 
 def test_a_backer_is_advised_to_free_the_refunds_and_not_to_pay_alone() -> None:
-    assert "job close" in (read(Wait("A verifier is out of contact."), silence=200, pool=Mock()).wait or "")
+    assert "job close" in (read(Wait("A verifier is out of contact."), silence=200, pool=1).wait or "")
 
 
 def test_the_reasons_of_idle_workers_are_notes_and_no_wait() -> None:

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.fields import GRPO, get_options
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.base_model import require_base_model
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.estimates.memory import stage_bytes
 from sentinel_market.node.estimates.workload import downlink
 from sentinel_market.submitter import Options

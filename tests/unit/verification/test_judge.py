@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message

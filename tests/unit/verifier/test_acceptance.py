@@ -75,7 +75,7 @@ def test_only_the_swarm_of_a_pool_is_refused_without_slashing(
     monkeypatch.setattr(acceptance, "call_all", lambda _, function, *arguments, **__: [function(*arguments)])
     participant = Mock()
     participant.chain.network.slashes_in.return_value = False
-    participant.chain.pools.find_pool.return_value = Mock() if is_pool else None
+    participant.chain.pools.find_pool_number.return_value = 1 if is_pool else None
     participant.coordinator.get_listings.return_value = []
     job, spec = Mock(is_accepted=False, submitter=""), make_spec(replicas=replicas)
     policy = JobPolicy(machine=MACHINES["cpu"].model_copy(update={"classes": (spec.compute_class,)}))

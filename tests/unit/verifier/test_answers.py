@@ -17,7 +17,8 @@ import pytest
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.episodes import EPISODE_ATTACKS
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.node.exchange import Payload, digest_scores
 from sentinel_market.protocol.causes import Cause

@@ -12,7 +12,7 @@ import pytest
 
 from sentinel_market.cli.case import format_cases
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.market import pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
 from sentinel_market.train.rewards.decoding import read_completion

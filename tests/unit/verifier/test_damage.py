@@ -14,9 +14,9 @@ from torch import Tensor
 from lab.attacks.weights import CHEAP_WEIGHTS, make_cheap
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.merge import OUTER_MOMENTUM
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import compute_gradient

@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.tensors import NonFiniteError

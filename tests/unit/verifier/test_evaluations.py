@@ -12,8 +12,9 @@ import torch
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
-from sentinel_market.engine.steps.inputs import training_config, validation_batch
+from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.messages import UpdateMessage, ValidationLossMessage, VoteMessage, to_micronats

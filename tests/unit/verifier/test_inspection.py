@@ -12,10 +12,10 @@ import torch
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.models import store
 from sentinel_market.engine.models.folder import describe_folder
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.node import rank
 from sentinel_market.node.maintenance import remove_old_files
 from sentinel_market.node.policy import JobPolicy, ModelPolicy

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.claims import digest_update

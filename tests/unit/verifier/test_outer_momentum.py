@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.spec import StartSection
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.engine.values.batches import make_batch
 from testbed.honest import train_on_records

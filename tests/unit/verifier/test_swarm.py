@@ -12,8 +12,9 @@ import pytest
 
 from sentinel_market.engine.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CachedState, CheckpointSource

@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch

@@ -124,7 +124,7 @@ def test_a_worker_that_serves_one_job_follows_only_to_its_successor(
     search = make_worker(job.add_participant())._search
     search._only_job = 1
     job.chain.find_job_id = {1: JOB}.get
-    job.chain.pools.find_pool = lambda _: object() if is_pool else None
+    job.chain.pools.find_pool_number = lambda _: 1 if is_pool else None
     first = job.chain.get_job()
     later = replace(first, number=2, submitter=first.submitter if is_same_submitter else "0x")
 

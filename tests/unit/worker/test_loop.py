@@ -11,7 +11,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.payloads import load_output
 from sentinel_market.engine.steps.step import compute_update, with_output_gradients
 from sentinel_market.protocol.causes import Cause

@@ -148,7 +148,7 @@ class RunDetailView:
         fee_bps: The coordinator's fee, in basis points of the pay.
         needs: What a volunteer needs and earns, as pairs of a title and a value. It is empty with a `problem`.
         needs_note: Whose claims those figures are.
-        samples: The texts of the newest checkpoint that has any.
+        generation: The texts of the newest checkpoint that has any.
         limits: What a backer must know before a pledge.
         warnings: What `sentinel job pledge` says of the prices.
         waits_until: The refunds of a full or an interrupted pool open at this time, unless a job is posted.
@@ -170,7 +170,7 @@ class RunDetailView:
     fee_bps: int
     needs: list[tuple[str, str]]
     needs_note: str
-    samples: GenerationView | None
+    generation: GenerationView | None
     limits: tuple[str, ...]
     warnings: list[str]
     chain: ChainView

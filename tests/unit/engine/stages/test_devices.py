@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.engine.values import gradient
 from sentinel_market.engine.values.batches import Microbatch

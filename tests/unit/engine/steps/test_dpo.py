@@ -12,11 +12,12 @@ import torch
 
 from lab.bench.peft_loop import lora_config
 from sentinel_market.engine.config.spec import DataSection, ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences, token_ids
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import read_corpus, training_config
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.step import compute_gradient, evaluate, join_losses
 from sentinel_market.engine.values.batches import Batch, Microbatch, make_batch

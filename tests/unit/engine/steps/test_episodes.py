@@ -14,10 +14,11 @@ import torch
 
 from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.config.spec import ModelSection, StartSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.layers.decoder import Decoder
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.episodes import ScriptedResponder, decode_episode, play_episodes
-from sentinel_market.engine.steps.inputs import train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.steps.step import compute_update, measure_batch
 from sentinel_market.engine.values.completions import GIVEN, PADDING, Completions, Prompts, join_parts, unpad_rows
 from sentinel_market.estimates import memory

@@ -16,11 +16,12 @@ from lab.attacks.completions import SAMPLING_ATTACKS
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.corpus.sequences import Corpus, pack_prompts
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config, validation_batch
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch, validation_batch
 from sentinel_market.engine.steps.objectives.grpo import compute_advantages, make_policy_batch
 from sentinel_market.engine.steps.payloads import decode_gradient, decode_update, encode_update
 from sentinel_market.engine.steps.step import Update, compute_gradient, compute_update, evaluate

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import read_replica_row, train_batch, training_config
+from sentinel_market.engine.steps.inputs import read_replica_row, train_batch
 from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_round, merge_updates
 from sentinel_market.engine.steps.payloads import decode_merged, encode_merged
 from sentinel_market.engine.steps.step import compute_update, train_pipeline_step

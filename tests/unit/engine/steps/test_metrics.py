@@ -10,7 +10,7 @@ import torch
 
 from sentinel_market.engine.config.rewards import MAX_REWARDS, Reward
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection
-from sentinel_market.engine.steps.inputs import training_config
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.step import Update, summarize_measurements
 from sentinel_market.engine.values.completions import Completions, pad_rows

@@ -9,9 +9,10 @@ import torch
 
 from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, training_config
+from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
 from sentinel_market.engine.steps.step import compute_update, evaluate
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient

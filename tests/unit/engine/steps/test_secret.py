@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, digest_block_sums, quantize_gradient

@@ -9,10 +9,11 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.layers.decoder import Decoder
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.episodes import ScriptedResponder, play_episodes
-from sentinel_market.engine.steps.inputs import train_batch, training_config
+from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.completions import LiveEpisodes, count_positions_left, join_parts
 from sentinel_market.train.rewards.environments import load_environment

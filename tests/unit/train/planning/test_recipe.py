@@ -16,9 +16,8 @@ import torch
 from transformers import get_linear_schedule_with_warmup
 
 import sentinel_market
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import training_config
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.evaluation.samples import choose_answered
 from sentinel_market.train.loop import LocalRun
