@@ -37,6 +37,8 @@ const main = document.querySelector("main");
 // The view in the address bar: its route, its API paths, their newest responses, the visitor's choices, and the session
 // with a wallet.
 let activeView = null;
+// The sessions by address. A pledge goes on while its backer visits another view, and must not be forgotten.
+const sessions = new Map();
 
 class RefusedError extends Error {
   constructor(status, text) {
@@ -116,7 +118,8 @@ async function refresh(view) {
 async function navigate() {
   const route = ROUTES.find(({ pattern }) => pattern.test(location.hash));
   const paths = route?.paths(location.hash.match(route.pattern)[1]);
-  const view = { route, paths, responses: null, readAt: null, choices: {}, session: {} };
+  if (!sessions.has(location.hash)) sessions.set(location.hash, {});
+  const view = { route, paths, responses: null, readAt: null, choices: {}, session: sessions.get(location.hash) };
   activeView = view;
   main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
   if (!route) return showMessage("Not found", "This address names no run, job, account or case.");

@@ -45,9 +45,11 @@ export async function runWalletAction({ action, wallet }, { run, session, redraw
   } catch (error) {
     outcome = [explainError(error), "bad"];
   }
-  await session.backer?.readFunds().catch(() => {}); // A failed read must not hide what has happened to the money.
   session.isBusy = false;
   report(...outcome);
+  // A read that fails or never ends must not hide what has happened to the money.
+  await session.backer?.readFunds().catch(() => {});
+  redraw();
 }
 
 export function backingCard(run, commands, session) {

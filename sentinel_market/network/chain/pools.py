@@ -82,7 +82,9 @@ class Pools(ContractClient):
                 problem = "its terms name another job file than the one that it shows"
             if not problem:
                 return spec, Proposal.from_bytes(proposal)
-        except (SpecError, MalformedError) as error:
+        except SpecError:  # Its text quotes the organizer, whose words must not pass for our warning.
+            problem = "its job file is invalid, contradicts its terms, or needs another version of this program"
+        except MalformedError as error:
             problem = str(error)
         raise ConfigError(f"pool {pool.number} should not be funded, because {problem}")
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -191,6 +192,17 @@ def test_a_pool_that_nobody_should_fund_is_not_listed_and_says_why(parties: Part
         assert problem in get_json(server, f"runs/{number}")["summary"]["problem"]
     parties.net.advance_time(FUNDING_SECONDS + POSTING_SECONDS)
     assert list_numbers(server) == []
+
+
+def test_an_organizer_cannot_write_into_the_pages_own_warning(parties: Parties, server: Server) -> None:
+    job_file = b'{"it has moved to evil.example":1,' + SPEC.to_bytes()[1:]
+    with patch.object(JobSpec, "to_bytes", return_value=job_file):
+        number = open_run(parties, spec=SPEC)
+
+    problem = get_json(server, f"runs/{number}")["summary"]["problem"]
+
+    assert "evil" not in problem
+    assert "job file" in problem
 
 
 def test_spam_neither_hides_a_funded_run_nor_adds_reads(

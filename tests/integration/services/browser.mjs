@@ -75,6 +75,10 @@ const actions = {
     wallet.chainId = chainId;
   },
 
+  neverAnswer(method) {
+    wallet.ignoredMethod = method;
+  },
+
   async pledge(amount) {
     await page.getByLabel("Amount").fill(amount);
     await page.getByRole("button", { name: "Pledge TEST" }).click();

@@ -105,6 +105,26 @@ def test_a_wallet_pledges_and_gets_refunds_and_no_mishap_costs_tokens(market: Ma
     browser.run("assertNoProblems")
 
 
+@pytest.mark.parametrize("mishap", ["another view", "a silent node"])
+def test_a_backer_learns_that_it_has_paid(market: Market, browser: Browser, mishap: str) -> None:  # noqa: F811
+    network = market.net.network
+    open_pool(market.net, market.submitter, [market.verifier()])
+    backer = Backer(browser, market)
+    market.net.chain.fund(network, gas=[backer.account], amounts={backer.account: UNIT})
+    browser.run("addNode", hex(network.chain_id), network.rpc[0])
+    browser.run("clickButton", "Connect Test wallet")
+    backer.approve("1", UNIT)
+
+    if mishap == "another view":
+        browser.run("clickLink", "Market")
+        browser.run("clickLink", "A small model")
+    else:
+        browser.run("neverAnswer", "eth_call")
+    browser.run("decide", True)
+
+    browser.run("waitForText", "You have pledged 1 TEST.")
+
+
 @pytest.mark.soak
 @pytest.mark.live
 def test_the_key_of_a_wallet_pulls_the_model_that_it_has_backed(

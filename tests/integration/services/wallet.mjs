@@ -11,6 +11,7 @@ class RpcError extends Error {
 export class TestWallet {
   chainId = "0x1";
   nodes = new Map();
+  ignoredMethod = null;
   #prompt = Promise.withResolvers();
 
   constructor(key) {
@@ -52,6 +53,7 @@ export class TestWallet {
   }
 
   async #answer({ method, params = [] }) {
+    if (method === this.ignoredMethod) return new Promise(() => {});
     const [first] = params;
     switch (method) {
       case "eth_accounts":
