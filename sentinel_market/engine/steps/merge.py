@@ -103,7 +103,8 @@ def merge_round(
     With local steps, the loss check evaluates the model twice, and runs the row check once. If the merge fails it,
     and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
     updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and never over 2 R.
-    If that would leave out most steps, and half of the mean lowers the loss, that half is the merged update instead.
+    Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept updates, unless those
+    have under half of the steps.
 
     Args:
         steps: As in `apply_merged`.
@@ -157,13 +158,17 @@ def merge_round(
     if clears_momentum and measure_only(all_updates, clears_momentum=True) < LOSS_FENCE:
         return merge_only(all_updates, clears_momentum=True)
     left_out = _find_harmful(order, partial(measure_only, clears_momentum=clears_momentum))
+    kept = all_updates.difference(left_out)
+
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
-    if _has_most_steps(left_out, contributions):
-        shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
-        if measure(shorter.state.weights) < 0:
-            return shorter
-        del shorter
-    merge = merge_only(all_updates.difference(left_out), clears_momentum=clears_momentum)
+    rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
+    if _has_most_steps(left_out, contributions):  # Such a round counts as harmful, even if the momentum gains more.
+        rise_to_beat = 0.0
+    shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
+    if measure(shorter.state.weights) < rise_to_beat:
+        return shorter
+    del shorter
+    merge = merge_only(kept, clears_momentum=clears_momentum)
     return replace(merge, left_out=left_out)
 
 

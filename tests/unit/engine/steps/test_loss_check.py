@@ -47,6 +47,17 @@ def model(lora: ModelSection) -> FirstWeightIsLoss:
     return FirstWeightIsLoss(lora)
 
 
+@pytest.fixture
+def parabola(model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch) -> FirstWeightIsLoss:
+    """A model whose loss is lowest when its first weight is 1."""
+
+    def load_weights(weights: Tensor) -> None:
+        model.loss = (weights[:1] - 1) ** 2
+
+    monkeypatch.setattr(model, "load_weights", load_weights)
+    return model
+
+
 def merge(model: FirstWeightIsLoss, rises: list[float], *, velocity: float = 0.0, steps: range = LAST_ROUND) -> Merge:
     """Merge updates that add these amounts to the mean's loss. Replica r has trained on the 100 rows from 100 r on."""
     model.rows = set()
@@ -73,7 +84,7 @@ def test_harmful_updates_count_as_zero_and_the_worst_comes_first(model: FirstWei
     assert result.state.first_moment[0] == 0.25
 
 
-@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 11), ([21], 11), ([3, 30], 19), (range(32), 64)])
+@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 12), ([21], 12), ([3, 30], 20), (range(32), 64)])
 def test_harmful_updates_are_found_by_halving(
     model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, harmful: Sequence[int], most_trials: int
 ) -> None:
@@ -88,21 +99,29 @@ def test_harmful_updates_are_found_by_halving(
 
 @pytest.mark.parametrize(
     ("changes", "weight", "left_out"),
-    [([3.0], 1.5, []), ([4.01], 0.0, [0]), ([0.25, 0.25, 2.5], 0.5, [2])],
-    ids=["overshoots", "half is no better", "a minority overshoots"],
+    [
+        pytest.param([3.0], 1.5, [], id="a lone update overshoots"),
+        pytest.param([4.01], 0.0, [0], id="half is no better than nothing"),
+        pytest.param([0.5, 1.75], 1.125, [], id="half is better than one of two"),
+        pytest.param([0.5, 0.5, 2.5], 1.0, [2], id="leaving out is better"),
+        pytest.param([-0.008, 4.018], -0.008, [1], id="half is better, but raises the loss"),
+    ],
 )
-def test_a_mean_that_overshoots_is_halved_instead_of_leaving_out_most_steps(
-    model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, changes: list[float], weight: float, left_out: list[int]
+def test_a_mean_that_overshoots_is_halved(
+    parabola: FirstWeightIsLoss, changes: list[float], weight: float, left_out: list[int]
 ) -> None:
-    def load_parabola(weights: Tensor) -> None:
-        model.loss = (weights[:1] - 1) ** 2
-
-    monkeypatch.setattr(model, "load_weights", load_parabola)
-    result = merge(model, changes)
+    result = merge(parabola, changes)
 
     assert float(result.state.weights[0]) == pytest.approx(weight)
     assert float(result.update.dequantize()[0]) == pytest.approx(-weight)
     assert list(result.left_out) == left_out
+
+
+def test_a_lone_update_is_halved_even_if_the_momentum_alone_gains_more(parabola: FirstWeightIsLoss) -> None:
+    result = merge(parabola, [1.0], velocity=-2.5, steps=range(100))
+
+    assert float(result.state.weights[0]) == pytest.approx(0.9 + 0.8)
+    assert not result.left_out
 
 
 def test_small_lies_share_one_fence(model: FirstWeightIsLoss) -> None:
