@@ -19,6 +19,7 @@ from testbed.local_chain import LocalChain
 from testbed.localnet import UNIT, TestNetwork, new_key
 from testbed.ports import find_free_port
 from tests.support.command_line import PASSWORD
+from tests.support.open_runs import open_pool
 
 pytestmark = pytest.mark.chain
 
@@ -81,6 +82,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
     job_id = post_job(net, verifier, [verifier], stake=UNIT)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
+    open_pool(net, worker, [verifier])
     rest = {
         "key new alice --light": 0,
         "key import alice": 2,  # The name is taken.
@@ -104,8 +106,12 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
         "job list": 0,
         "job show 1": 0,
         "job close 1 --key alice": 2,  # It is not her job.
+        "job pledge 1": 0,
+        "job refund 1 --key alice": 3,  # She has not pledged.
+        "network resolve 1": 0,
+        "network approve 1 --stake 2 --yes": 2,  # The pool is not interrupted.
         "case list alice": 0,
-        f"case pull alice 1 {case_id} evidence": 1,  # She has no role in this job.
+        f"case pull alice 1 {case_id} evidence": 2,  # She has no role in this job.
         f"run coordinator --port {port}": 2,  # It loads the whole server, and then finds the port in use.
         "network down": 0,
     }

@@ -17,6 +17,7 @@ from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import CONTINUING_SECONDS, MAX_CONTINUING_SECONDS, STALL_SECONDS
+from sentinel_market.protocol.signing import recover
 from sentinel_market.submitter import Client, JobHandle, Options
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
@@ -95,8 +96,11 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
         organizer.client.pool(1).approve(verifiers=[other.account])
     with as_owner(organizer), Client() as owner:
         shown = sentinel("network", "approve", "1", "--verifier", other.account, "--yes")
-        assert owner.pool(1).approve(verifiers=[other.account]) in shown
+        signature = owner.pool(1).approve(verifiers=[other.account])
+    assert signature in shown
     assert organizer.verifier.account in shown
+    digest = sentinel("network", "approve", "1", "--verifier", other.account, "--dry-run").split("0x")[-1]
+    assert recover(bytes.fromhex(digest), bytes.fromhex(signature[2:])) == organizer.market.chain.registry.owner()
     command = [*shlex.split(shown.splitlines()[-1])[1:], "--learning-rate", "0.005", "--yes"]
 
     with patch("sentinel_market.submitter.successor.upload_job", side_effect=KeyboardInterrupt):
