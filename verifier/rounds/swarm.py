@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Final
 
 from torch import Tensor
@@ -198,7 +198,14 @@ class SwarmRound(Round["SwarmTracker"]):
             return False
         if self.start.job.rounds <= _OPENING_RECORDS:
             return False
-        return self._clock.now() - self._began_at < self._session.spec.rounds.seconds
+        return self._clock.now() - self._recorded_at < self._session.spec.rounds.seconds
+
+    @cached_property
+    def _recorded_at(self) -> float:
+        """The clock's time of the previous record. After an idle time, that is long before this object was made."""
+        job = self.start.job
+        age = job.time - self._session.participant.chain.market.list_record_times(job)[-1]
+        return self._began_at - age
 
     def _waits_for_samples(self) -> bool:
         """Return whether a replay holds up the vote. A closed job's last record cannot wait, or nobody is paid."""

@@ -110,7 +110,11 @@ def test_an_environment_that_reads_the_clock_passes_all_audits(market: Market, a
 @pytest.mark.soak
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_a_submitter_dies_in_mid_episode_and_is_back_after_an_hour(
-    quick_market: Market, agent: ModelSection, monkeypatch: pytest.MonkeyPatch, replicas: int
+    quick_market: Market,
+    agent: ModelSection,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    replicas: int,
 ) -> None:
     class Dying(EnvironmentResponder):
         def reply(self, live: Any) -> Any:
@@ -120,6 +124,7 @@ def test_a_submitter_dies_in_mid_episode_and_is_back_after_an_hour(
             return super().reply(live)
 
     market = quick_market
+    caplog.set_level("INFO", "verifier")
     monkeypatch.setattr("verifier.rounds.answers.MAX_OVERDUE_SECONDS", 10)
     rounds = RoundsSection(steps=2, reply_seconds=5)
     spec = make_spec(
@@ -133,6 +138,9 @@ def test_a_submitter_dies_in_mid_episode_and_is_back_after_an_hour(
     market.net.advance_time(3600)
     market.wait_until(lambda: not market.job(job_id).holders)
     assert market.job(job_id).recorded_steps == len(market.messages(job_id, UpdateMessage)) >= 2
+    # The new roster is a record without work, which follows the last one only after a round's time.
+    market.wait_until(lambda: "waiting for the submitter." in caplog.text)
+    market.net.advance_time(rounds.seconds)
 
     market.start_answering(job_id, spec, guess_corpus(), play())
     records = market.wait_for_end(job_id)

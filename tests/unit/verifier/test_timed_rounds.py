@@ -132,3 +132,21 @@ def test_false_qualifying_steps_cause_one_record_in_a_rounds_time_and_end_no_job
         assert not job.records[-1].last
 
     assert 60 <= len(job.records) <= 63
+
+
+@pytest.mark.usefixtures("toy_model")
+def test_a_verifier_that_loads_an_empty_swarm_again_does_not_wait_for_another_round(post_job: StartJob) -> None:
+    job = post_job(replicas=2, rounds=replace(ROUNDS, seconds=20))
+    job.accept()
+    job.verifiers = [None]
+    job.restart_verifier()
+    for _ in range(2):
+        job.qualify(job.claim(0, qualifies=False), ("gradient", scale(2)))
+        assert job.wait_for_record()
+    job.wait(15)
+
+    job.restart_verifier()
+    job.claim(0)
+    job.claim(1)
+
+    assert job.wait_for_record() in (5, 6)  # Its view of the chain can be one poll old.
