@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,7 +21,8 @@ from mutant_list import BREAKS_SET_UP, KILLED, SURVIVED, Mutant, print_verdict
 from scratch_project import ROOT
 
 TIMEOUT_SECONDS = 300
-VERDICTS = ("did not finish", KILLED, SURVIVED, BREAKS_SET_UP)
+IS_STALE = "uses a name that does not exist"
+VERDICTS = ("did not finish", KILLED, SURVIVED, BREAKS_SET_UP, IS_STALE)
 """A child's exit code is an index into these."""
 
 
@@ -59,6 +61,15 @@ def find_failure(items: Sequence[pytest.Item]) -> pytest.TestReport | None:
     return None
 
 
+def judge_failure(report: pytest.TestReport | None) -> str:
+    """Return the verdict on a mutant. One that a renaming has broken fails any test, which proves nothing."""
+    if report is None:
+        return SURVIVED
+    if re.search(r"NameError: |AttributeError: (?!'NoneType')", report.longreprtext):
+        return IS_STALE
+    return KILLED if report.failed and report.when == "call" else BREAKS_SET_UP
+
+
 def try_mutant(functions: dict[FunctionType, CodeType], items: Sequence[pytest.Item]) -> str:
     """Run tests with mutated functions in a forked child, and return the verdict."""
     if child := os.fork():
@@ -68,9 +79,7 @@ def try_mutant(functions: dict[FunctionType, CodeType], items: Sequence[pytest.I
         signal.alarm(TIMEOUT_SECONDS)
         for function, code in functions.items():
             function.__code__ = code
-        if (report := find_failure(items)) is None:
-            os._exit(VERDICTS.index(SURVIVED))
-        os._exit(VERDICTS.index(KILLED if report.failed and report.when == "call" else BREAKS_SET_UP))
+        os._exit(VERDICTS.index(judge_failure(find_failure(items))))
     finally:
         os._exit(0)
 
