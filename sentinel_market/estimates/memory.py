@@ -492,8 +492,10 @@ def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_t
     if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
         temporaries = max(temporaries, 2 * sizes.layer)
     cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
-    if caches_codes(model, portable=portable):  # Dropping rows copies the codes of one layer.
-        cache = rows * (_CODE_BYTES * (sizes.cache + sizes.layer) + _FLOAT_BYTES * sizes.scales)
+    if caches_codes(model, portable=portable):
+        # Dropping rows copies a layer's codes. A product in fp32 converts its keys or its values, which takes as much.
+        codes = sizes.cache + _LAYER_CACHE_COPIES * sizes.layer
+        cache = rows * (_CODE_BYTES * codes + _FLOAT_BYTES * sizes.scales)
     distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len
