@@ -21,7 +21,6 @@ export async function runWalletAction({ action, wallet }, { run, session, redraw
     session.message = { text, tone };
     redraw();
   };
-  const input = document.getElementById("amount");
   const actions = {
     async connect() {
       session.backer = await connect(wallets[wallet], run.chain, run.summary.number);
@@ -31,8 +30,10 @@ export async function runWalletAction({ action, wallet }, { run, session, redraw
     },
     faucet: () => session.backer.useFaucet(),
     async pledge() {
-      const result = await session.backer.pledge(input.value, report);
-      input.value = ""; // A second click must not pledge again.
+      const result = await session.backer.pledge(document.getElementById("amount").value, report);
+      // A second click must not pledge again. After a visit to another view, the field is a new one.
+      const input = document.getElementById("amount");
+      if (input) input.value = "";
       return result;
     },
     refund: () => session.backer.refund(report),
