@@ -102,7 +102,7 @@ def merge_round(
 
     With local steps, the loss check evaluates the model twice, and runs the row check once. If the merge fails it,
     and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
-    updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and never over 2 R.
+    updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and up to about 2 R.
     Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept updates, unless those
     have under half of the steps.
 
@@ -161,9 +161,10 @@ def merge_round(
     kept = all_updates.difference(left_out)
 
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
-    rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
-    if _has_most_steps(left_out, contributions):  # Such a round counts as harmful, even if the momentum gains more.
-        rise_to_beat = 0.0
+    if _has_most_steps(left_out, contributions):
+        rise_to_beat = 0.0  # Leaving out most steps counts towards damage, so any fall of the loss is better.
+    else:
+        rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
     shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
     if measure(shorter.state.weights) < rise_to_beat:
         return shorter

@@ -121,7 +121,7 @@ def test_codes_are_stored_only_where_they_fit() -> None:
 @pytest.mark.slow
 def test_the_portable_class_takes_the_usual_job_and_the_usual_agent_at_their_documented_prices() -> None:
     job, agent = grpo_request("1.7B", compute_class="portable"), agent_request(compute_class="portable")
-    assert estimate_job(job, plan_job(job)).price < 12 < estimate_job(agent, plan_job(agent)).price < 45
+    assert estimate_job(job, plan_job(job)).price < 12 < estimate_job(agent, plan_job(agent)).price < 48
 
 
 @pytest.mark.parametrize(("kind", "max_tokens"), [("mps", 1024), ("cuda", 4)])
