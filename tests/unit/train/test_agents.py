@@ -248,7 +248,7 @@ def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
     with pytest.raises(RewardError, match=r"env\.py, line 20"):
         sentinel_market.tune("base", ROWS, out="failed", **options)
     assert read_record(Path("failed")).steps == 2
-    edit_source("float(self.won)", "7")
+    Path("env.py").write_text(SOURCE.replace("float(self.won)", "7").replace("The guess.", "An answer."))
     record = sentinel_market.tune("base", ROWS, out="failed", **options).record
     assert record.first_reward == 5
     assert record.last_reward == 7
