@@ -31,7 +31,7 @@ export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
-.PHONY: soak-contracts soak-unit soak-integration soak-e2e coverage-python
+.PHONY: soak-contracts soak-unit soak-integration soak-services soak-e2e coverage-python
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -232,7 +232,7 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
-soak: soak-contracts soak-unit soak-integration soak-e2e ## the invariant campaigns, 100,000 calls each, and the long runs; several hours
+soak: soak-contracts soak-unit soak-integration soak-e2e soak-services ## the invariant campaigns, 100,000 calls each, and the long runs; several hours
 
 soak-contracts: setup-dev
 	@echo "Solidity: invariants and fuzz tests, profile soak."
@@ -240,6 +240,9 @@ soak-contracts: setup-dev
 
 soak-unit soak-integration soak-e2e: soak-%: setup-dev
 	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'soak and not compiler' tests/$* $(PYTEST_ARGS)"
+
+soak-services: setup-dev
+	@$(BIN)/python -m tests.integration.services --soak --require-all -rfE $(PYTEST_ARGS)
 
 # ---- check
 

@@ -18,6 +18,7 @@ jobs:
           - soak-unit
           - soak-integration
           - soak-e2e
+          - soak-services
           - test-docs
           - test-kernels
           - mutants

@@ -216,6 +216,19 @@ def test_continuous_integration_runs_the_tests() -> None:
     assert subprocess.run(["bash", "-n", str(script)], check=False).returncode == 0
 
 
+def test_each_folder_with_soak_tests_is_in_a_part_that_runs_every_night() -> None:
+    rule = MAKEFILE.partition("\nsoak: ")[2]
+    parts = rule.partition(" ##")[0].split()
+    nightly = (ROOT / ".github" / "workflows" / "nightly.yml").read_text(encoding="utf-8")
+    assert parts == re.findall(r"- (soak-\w+)", nightly)
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        if "mark.soak" in path.read_text(encoding="utf-8"):
+            folders = path.relative_to(ROOT / "tests").parts
+            # `soak-integration` leaves out the tests with real servers.
+            folder = "services" if "services" in folders else folders[0]
+            assert f"soak-{folder}" in parts, path
+
+
 def test_the_cpu_seconds_of_a_command_include_its_orphans(tmp_path: Path) -> None:
     program = "import os, time\nif os.fork(): os._exit(3)\nwhile time.process_time() < 0.5: pass"
     command = [sys.executable, ROOT / "scripts" / "cpu_seconds.py", tmp_path / "seconds", sys.executable, "-c", program]

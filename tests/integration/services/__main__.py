@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,11 @@ _NO_TESTS = 5
 
 
 def main(arguments: list[str]) -> int:
-    """Return pytest's exit code. With `--require-all`, a missing server is a failure."""
+    """Return pytest's exit code."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--require-all", action="store_true", help="fail if a server is missing")
+    parser.add_argument("--soak", action="store_true", help="run only the tests that are marked `soak`")
+    options, pytest_arguments = parser.parse_known_args(arguments)
     services = {
         "postgres": (find_postgres(), "PostgreSQL (Debian's package postgresql)"),
         "s3": (find_seaweedfs(), "SeaweedFS (conda-forge's package seaweedfs; `weed` must be on the PATH)"),
@@ -30,13 +35,14 @@ def main(arguments: list[str]) -> int:
     missing = [mark for mark, (program, _) in services.items() if program is None]
     for mark in missing:
         sys.stderr.write(f"Not tested, because it is not installed: {services[mark][1]}.\n")
-    if missing and "--require-all" in arguments:
+    if missing and options.require_all:
         return 1
     if len(missing) == len(services):
         return 0
-    selection = " and ".join(f"not {mark}" for mark in ("soak", *missing))
-    others = [argument for argument in arguments if argument != "--require-all"]
-    command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), *others, "-m"]
+    selection = "soak" if options.soak else "not soak"
+    for mark in missing:
+        selection += f" and not {mark}"
+    command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), *pytest_arguments, "-m"]
     # The tests of GGUF compute on one core, while the others mostly wait for their servers.
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(subprocess.run, [*command, f"{selection} and gguf"], stdout=subprocess.PIPE, text=True)
