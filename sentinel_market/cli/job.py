@@ -182,6 +182,9 @@ def watch(
             previous = progress
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
             context.print_note(f"It cost {client.job(number).cost()}.")
+            pool = context.reader.pools.find_pool(get_job(context.reader, number))
+            if pool and pool.state == "ended":
+                context.print_note(format_paragraph(describe_pool(pool)))
     key_flag = f" --key {key}" if key else ""
     context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
 

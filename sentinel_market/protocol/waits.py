@@ -279,7 +279,7 @@ def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_sec
     refusals = [seen for seen in verifiers.values() if seen.status.state == "refused"]
     refused = [f"Verifier {short_address(seen.status.account)} refuses the job: {_reason(seen)}." for seen in refusals]
     if len(job.terms.verifiers) - len(refusals) < job.terms.threshold:
-        return " ".join([*refused, "The job cannot start, and closing it refunds the whole budget."])
+        return " ".join([*refused, "The job cannot start. Closing it costs none of its budget."])
     awaited = []
     for account in job.terms.verifiers:
         seen = verifiers.get(account)
@@ -288,7 +288,7 @@ def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_sec
             awaited.append(f"verifier {short_address(account)} ({'checking' if is_present else 'no answer yet'})")
     names = " and ".join(awaited) or "the verifiers"
     waiting = f"Waiting for {names} to accept the job, so far {_for(job.time - job.posted_at)}."
-    outlook = f"Without acceptance {_within(job.closes_at - job.time)}, the whole budget is refunded."
+    outlook = f"Without acceptance {_within(job.closes_at - job.time)}, it ends, and none of its budget is spent."
     return " ".join([*refused, waiting, outlook])
 
 

@@ -351,6 +351,13 @@ class JobHistory:
             checkpoint = f"the one after step {self.spec.start.steps + best.record.total_steps:,}"
         return f"{text} Its best checkpoint is {checkpoint}, and `sentinel job continue {number}` goes on from there."
 
+    def describe_missing_checkpoint(self) -> str:
+        """Return the error message for a job that has no trained checkpoint."""
+        number = self.job.number
+        if self.job.is_over:
+            return f"job {number} has ended without a checkpoint; `sentinel job list` shows the other jobs"
+        return f"job {number} has no checkpoint yet; wait with `sentinel job watch {number}`"
+
     def describe_unaudited(self) -> list[str]:
         """Return a warning for each worker in `unaudited`."""
         return [steps.describe(self.job.number, self.spec) for steps in self.unaudited]

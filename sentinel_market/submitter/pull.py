@@ -255,7 +255,7 @@ def _record_number(history: JobHistory, record: int | None) -> int:
     number = history.job.number
     records = history.checkpoint_records
     if not records:
-        raise ConfigError(f"job {number} has no checkpoint yet; `sentinel job watch {number}` shows how far it is")
+        raise ConfigError(history.describe_missing_checkpoint())
     if record is not None and record not in records:
         raise ConfigError(
             f"job {number} has no checkpoint in record {record}; name one from {records[0]} to {records[-1]}"

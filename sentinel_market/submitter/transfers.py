@@ -175,7 +175,7 @@ def fetch_adapter(history: JobHistory) -> Adapter:
     if not model.is_lora:
         raise ConfigError(f"job {job.number} trains all weights, and has no adapter; pass its result as the model")
     if not job.recorded_steps or not history.checkpoint_records:
-        raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
+        raise ConfigError(history.describe_missing_checkpoint())
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1], optimizer=False)
     warnings = history.describe_unaudited()
     if history.verdict.distrusts_model or history.verdict.state == "settling":

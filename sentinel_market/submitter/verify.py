@@ -95,11 +95,10 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     if current and receipt.statement:
         if not receipt.statement.can_precede(current):
             problems.append("the job on the chain has other pay")
-        sentences += _compare_statements(receipt.statement, current)
+        sentences += _compare_statements(receipt.job_number, receipt.statement, current)
     for earlier, actual in earlier_statements:
         if earlier.statement:
-            comparison = " ".join(_compare_statements(earlier.statement, actual))
-            sentences.append(f"Job {earlier.job_number}: {comparison}")
+            sentences += _compare_statements(earlier.job_number, earlier.statement, actual)
 
     if problems:
         return ResultCheck(problems=tuple(problems))
@@ -216,20 +215,22 @@ def _describe_statement(receipt: Receipt) -> list[str]:
     if statement is None:
         return ["NOT CHECKED: the pay, and which audits were owed, because an earlier version has written the receipt."]
     return [
-        f"By its receipt, the job is {statement.verdict.describe()}.",
+        f"By its receipt, job {receipt.job_number} is {statement.verdict.describe()}.",
         f"Its books balance. The workers' pay: {statement.books}.",
         *(tally.describe() for tally in receipt.audits if not tally.overdue),  # The others get a warning.
     ]
 
 
-def _compare_statements(stated: Statement, current: Statement) -> list[str]:
+def _compare_statements(job_number: int, stated: Statement, current: Statement) -> list[str]:
     """Say how far the chain confirms a receipt's statement, and what has happened since."""
     if stated.is_as_recent_as(current):
-        sentences = ["It also confirms the pay."]
+        sentences = [f"The chain confirms the pay of job {job_number}."]
     else:
-        sentences = [f"The job has moved on since this result. The workers' pay is now: {current.books}."]
+        sentences = [f"Job {job_number} has moved on since this result. The workers' pay is now: {current.books}."]
     if current.verdict.has_failed and current.verdict != stated.verdict:
-        sentences.append(f"By the chain, the job is {current.verdict.describe()}.")
+        sentences.append(f"By the chain, job {job_number} is {current.verdict.describe()}.")
     elif stated.samples and stated.verdict.state == "success":
-        sentences.append("NOT CHECKED: that no verifier's vote calls the job damaged. `sentinel job show` tells.")
+        sentences.append(
+            f"NOT CHECKED: that no verifier's vote calls job {job_number} damaged. `sentinel job show` tells."
+        )
     return sentences

@@ -167,6 +167,8 @@ def _describe_outcome(record: RunRecord) -> list[str]:
         "Validation": {"before": before.value, "after": after.value},
     }
     lines = []
+    if record.spec.start.steps:
+        lines.append(f"Since step {record.spec.start.steps}, where the training was continued:")
     for name, values in values_by_name.items():
         known = [f"{value:.3f} {when}" for when, value in values.items() if value is not None]
         if known:

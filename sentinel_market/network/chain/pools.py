@@ -13,7 +13,13 @@ from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.pool import MAX_JOBS, Approval, Pledge, Pool, Proposal, find_unfundable
-from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, MalformedError, SpecError
+from sentinel_market.utils.errors import (
+    ChainUnavailableError,
+    ConfigError,
+    MalformedError,
+    SpecError,
+    TransactionRejectedError,
+)
 
 
 class Pools(ContractClient):
@@ -147,7 +153,15 @@ class Pools(ContractClient):
 
         While a job has held or frozen pay, a later call collects the share of what was returned in between.
         """
-        receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
+        intent = f"get a refund from pool {number}"
+        try:
+            receipt = self._transactor.send(self.functions.refund(number), intent=intent)
+        except TransactionRejectedError as error:
+            if error.name != "JobHasNotEnded":
+                raise
+            # The market's error has the job's end, but a successor can delay the refunds beyond that.
+            message = f"cannot {intent}: refunds open only after the run; `sentinel job list --pools` shows its state"
+            raise TransactionRejectedError(error.name, message, error.values) from None
         # The refund includes any pledge whose command was interrupted. Close those in the journal, or a new pledge of
         # the same amount would be taken for a repetition, and not be sent.
         pledge_without_amount = encode_call(self.functions.pledge(number, 0))[:-32]

@@ -353,6 +353,7 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: C
     assert "there is no job 2" in sentinel("job", "show", "2", code=2)
     assert "1, waiting" in sentinel("job", "show", "1")
     assert "has returned" in sentinel("job", "close", "1")
+    assert "ended without a checkpoint" in sentinel("job", "pull", "1", "model", code=2)
     assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["ended"]
     assert sam.wallet() == FUNDS
     assert sam.post().number == 2

@@ -184,7 +184,7 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
     backer, network_file = fill(organizer, quote), load_settings().network_file
     assert organizer.post(quote).number == organizer.post(quote).number == 1
     market.net.advance_time(market.chain.deployment.acceptance_period)
-    with pytest.raises(JobRefusedError):
+    with pytest.raises(JobRefusedError, match="back to pool 1"):
         list(organizer.client.job(1).follow(interval=0.1))
     assert organizer.post(quote).number == 2
     job = organizer.client.job(2).history().job
@@ -237,7 +237,7 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
             assert "1 steps are noted" in client.pool(1).close_if_stalled()
         market.net.advance_time(STALL_SECONDS)
         assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
-        with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
+        with Client() as client, pytest.raises(TransactionRejectedError, match="only after the run"):
             client.pool(1).refund()
         market.net.advance_time(market.chain.deployment.grace_period + CONTINUING_SECONDS)
         sentinel("job", "refund", "1")
@@ -316,6 +316,7 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
     market.wait_for_end(job.id)
 
     with as_backer(organizer):
+        assert "sentinel job refund 1" in words(sentinel("job", "watch", "1"))
         sentinel("job", "pull", "1", "model")
         sentinel("model", "verify", "model", "--chain")
         card = Path("model/README.md").read_text()

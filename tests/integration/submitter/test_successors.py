@@ -148,6 +148,9 @@ def check_model(organizer: Submitter) -> None:
     steps = first.steps + receipt.steps
     assert first.steps > 0
     assert f"{first.steps} steps of job 1" in verified
+    assert "job 1 is no success" in verified
+    assert "job 2 is a success" in verified
+    assert "confirms the pay of job 1" in verified
     assert receipt.steps_by_account() == {organizer.worker.account: steps}
     assert f"| steps | {steps} of {steps} |" in Path("model/README.md").read_text()
     assert Path("model/loss.csv").read_text().splitlines()[1].startswith("0,")

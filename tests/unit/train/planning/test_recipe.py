@@ -154,7 +154,13 @@ def test_the_mean_loss_of_a_round_is_not_called_the_loss_of_a_step(capsys: pytes
     record = read_record(Path("result"))
     assert f"| loss in the first round | {record.first_loss:.4f} |" in Path("result/README.md").read_text()
     Terminal().show_result(Path("result"), record)
-    assert f"{record.last_loss:.3f} in the last round." in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert f"{record.last_loss:.3f} in the last round." in output
+    assert "Since step" not in output
+
+    continued = record.model_copy(update={"spec": plan_after(planned, 4, steps=4).spec})
+    Terminal().show_result(Path("result"), continued)
+    assert "Since step 4" in capsys.readouterr().out
 
 
 def test_the_end_of_a_text_is_not_shown_as_a_prompt() -> None:
