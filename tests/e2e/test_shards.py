@@ -20,6 +20,6 @@ def test_the_submitter_stores_no_weights_and_each_worker_those_of_its_stage(tmp_
     record, usage = run_job(tmp_path, 2, [str(tmp_path / "rows.jsonl"), "--steps", "2"])
     assert record.steps == 2
     assert usage["submitter"].stored == 0
-    assert usage["submitter"].downloaded < sum(file.size for file in record.model.files) / 10
+    assert 0 < usage["submitter"].downloaded < sum(file.size for file in record.model.files) / 10
     for stage in range(2):
         assert stage_bytes(record, stage) < usage[f"worker-{stage}"].stored < 0.7 * usage["verifier-1"].stored

@@ -45,7 +45,8 @@ def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[R
     def count_download(port: int, file: str, size: int) -> None:
         if file.endswith(".safetensors"):
             pid = next(link.pid for link in psutil.net_connections("tcp") if link.laddr[1:] == (port,) and link.pid)
-            usage[Path(f"/proc/{pid}/fd/1").readlink().stem].downloaded += size  # A party's output is its log.
+            # The standard error of a party is its log, also in the child process that downloads a job's model.
+            usage[Path(f"/proc/{pid}/fd/2").readlink().stem].downloaded += size
 
     with (
         serve_hub(folder / "model", count_download) as url,
