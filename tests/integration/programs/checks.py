@@ -47,8 +47,12 @@ def compute_first_claims(spec: JobSpec) -> list[StepClaim]:
     return claims
 
 
-def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) -> None:
-    """The last checkpoint has the bits of honest training, and each step was paid once."""
+def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord], *, granted_steps: int = 0) -> None:
+    """The last checkpoint has the bits of honest training, and each step was paid once.
+
+    Args:
+        granted_steps: The steps whose pay the network's owner has released. Verifiers earn nothing for them.
+    """
     stages = build_stages(spec)
     recorded = market.checkpoint(records[-1], stages)
     assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
@@ -64,13 +68,14 @@ def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) 
     assert all(steps_by_stage[stage] == steps for stage in range(len(stages)))
     num_verifiers = len(job.terms.verifiers)
     step_pay = len(stages) * PRICE + num_verifiers * VERIFIER_PRICE
-    assert job.paid == steps * step_pay + num_verifiers * job.terms.start_fee
+    unearned = granted_steps * num_verifiers * VERIFIER_PRICE
+    assert job.paid == steps * step_pay + num_verifiers * job.terms.start_fee - unearned
 
 
-def assert_complete(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) -> None:
+def assert_complete(market: Market, spec: JobSpec, records: Sequence[RoundRecord], *, granted_steps: int = 0) -> None:
     assert records[-1].last
     assert sum(records[-1].cursors) == spec.training.steps
-    assert_exact(market, spec, records)
+    assert_exact(market, spec, records, granted_steps=granted_steps)
 
 
 def assert_slashed(market: Market, job_id: str, cheat: Party) -> None:

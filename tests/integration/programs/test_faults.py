@@ -11,7 +11,8 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.messages import SettlementMessage, UpdateMessage
+from sentinel_market.protocol.settlement import Outcome, Sample
 from sentinel_market.utils.errors import FatalError
 from testbed.localnet import LocalNet, run_localnet
 from testbed.market import STAKE, Market, make_spec, run_market
@@ -100,9 +101,29 @@ def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, local
     assert_no_stake_is_lost(market)
 
 
+def wait_for_lost_samples(market: Market, job_id: str) -> list[Sample]:
+    """Wait until each sample is settled, or the verifier has said that it lacks the update. Return the latter."""
+
+    def list_held() -> list[Sample]:
+        samples = market.chain.market.list_samples(market.job(job_id))
+        return [sample for sample in samples if sample.outcome is Outcome.PENDING]
+
+    def is_only_lost_pay_held() -> bool:
+        messages = [signed.message for signed in market.messages(job_id, SettlementMessage)]
+        lost = {message.settlement.sample for message in messages if "lost the update" in message.reason}
+        return all(sample.number in lost for sample in list_held())
+
+    market.wait_until(is_only_lost_pay_held)
+    return list_held()
+
+
 @pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.live), pytest.param(2, marks=pytest.mark.soak)])
-def test_the_chain_undoes_records(model: ModelSection, tmp_path: Path, replicas: int) -> None:
+def test_the_chain_undoes_records(
+    model: ModelSection, tmp_path: Path, replicas: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The reorganization is deeper than the confirmations, so the programs have believed those records."""
+    # In the worst case, each sample draws its newest update, which may be in an undone record.
+    monkeypatch.setattr("verifier.audits.reservoir.Reservoir._replaces", lambda _, new, kept: new.round > kept.round)
     with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path) as market:
         spec = make_spec(model, steps=30, replicas=replicas)
         job_id = market.post(spec, [market.start_verifier().party])
@@ -113,13 +134,20 @@ def test_the_chain_undoes_records(model: ModelSection, tmp_path: Path, replicas:
         market.wait_for_steps(job_id, steps + 4)
 
         height = market.chain.block_number()
+        num_rounds = market.job(job_id).rounds + 1  # A record may be on its way.
         localnet.chain.rpc("evm_revert", snapshot)
         # `hardhat_mine` would make blocks without a state, in which a program finds no contracts.
         while int(localnet.chain.rpc("eth_blockNumber"), 16) < height + 5:
             localnet.chain.rpc("evm_mine")
         records = market.wait_for_end(job_id)
 
-        assert_complete(market, spec, records)
+        # The verifier has deleted the updates of the undone records, so their samples wait for the owner.
+        lost = wait_for_lost_samples(market, job_id)
+        for sample in lost:
+            assert sample.first_round <= num_rounds
+            market.net.advance_time(market.chain.deployment.slashable_period)
+            market.net.owner.cold_chain.market.resolve_sample(job_id, sample.number, release=True)
+        assert_complete(market, spec, records, granted_steps=sum(sample.steps for sample in lost))
         assert not dropped_accounts(market, records)
         assert_no_stake_is_lost(market)
         assert len(market.messages(job_id, UpdateMessage)) >= 30
