@@ -351,8 +351,10 @@ contract PoolHandler is PoolFixture {
             books.refunded += amount;
             books.received[_backers[i]] += amount;
             uint256 total = books.received[_backers[i]];
+            // Donations can pay for successors, so the run may have spent more than the pledges.
+            uint256 unspent = books.spent < pool.target ? pool.target - books.spent : 0;
             // A donation between two refunds enlarges only the later ones.
-            uint256 share = ((pool.target - books.spent) * pledged) / pool.target;
+            uint256 share = (unspent * pledged) / pool.target;
             if (total > share + books.donated + 4) ++reached["wrong refund"];
             if (_holdsPay()) ++reached["advance"];
             else if (total < share) ++reached["wrong refund"];
