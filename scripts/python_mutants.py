@@ -62,9 +62,10 @@ def find_failure(items: Sequence[pytest.Item]) -> pytest.TestReport | None:
 
 
 def judge_failure(report: pytest.TestReport | None) -> str:
-    """Return the verdict on a mutant. One that a renaming has broken fails any test, which proves nothing."""
+    """Return the verdict on a mutant."""
     if report is None:
         return SURVIVED
+    # A mutant that uses an outdated name fails every test, which proves nothing. An unexpected None is a real effect.
     if re.search(r"NameError: |AttributeError: (?!'NoneType')", report.longreprtext):
         return IS_STALE
     return KILLED if report.failed and report.when == "call" else BREAKS_SET_UP

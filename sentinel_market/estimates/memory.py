@@ -493,7 +493,7 @@ def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_t
         temporaries = max(temporaries, 2 * sizes.layer)
     cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
     if caches_codes(model, portable=portable):
-        # Dropping rows copies a layer's codes. A product in fp32 converts its keys or its values, which takes as much.
+        # The largest temporary is a copy of a layer's codes when rows are dropped, or of its keys or values in fp32.
         codes = sizes.cache + _LAYER_CACHE_COPIES * sizes.layer
         cache = rows * (_CODE_BYTES * codes + _FLOAT_BYTES * sizes.scales)
     distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size

@@ -288,7 +288,7 @@ def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_sec
             awaited.append(f"verifier {short_address(account)} ({'checking' if is_present else 'no answer yet'})")
     names = " and ".join(awaited) or "the verifiers"
     waiting = f"Waiting for {names} to accept the job, so far {_for(job.time - job.posted_at)}."
-    outlook = f"Without acceptance {_within(job.closes_at - job.time)}, it ends, and none of its budget is spent."
+    outlook = f"Without acceptance {_within(job.closes_at - job.time)}, the job ends, and none of its budget is spent."
     return " ".join([*refused, waiting, outlook])
 
 

@@ -481,11 +481,10 @@ def raise_if_failed(
             f"`sentinel job continue {job.number}`"
         )
     if not job.is_accepted:
-        refund = ""
-        if pool_number := chain.pools.find_pool_number(job):
-            refund = f". The whole budget goes back to pool {pool_number}"
-        elif is_refunded:
-            refund = ". The whole budget is refunded"
+        refund = ". The whole budget is refunded" if is_refunded else ""
+        with suppress(RecoverableError):  # The verifiers' reasons matter more.
+            if pool_number := chain.pools.find_pool_number(job):
+                refund = f". The whole budget goes back to pool {pool_number}"
         raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
     if history and history.failure:
         raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")

@@ -230,7 +230,6 @@ def _compare_statements(job_number: int, stated: Statement, current: Statement) 
     if current.verdict.has_failed and current.verdict != stated.verdict:
         sentences.append(f"By the chain, job {job_number} is {current.verdict.describe()}.")
     elif stated.samples and stated.verdict.state == "success":
-        sentences.append(
-            f"NOT CHECKED: that no verifier's vote calls job {job_number} damaged. `sentinel job show` tells."
-        )
+        command = f"`sentinel job show {job_number}`"
+        sentences.append(f"NOT CHECKED: that no verifier's vote calls job {job_number} damaged. {command} tells.")
     return sentences
