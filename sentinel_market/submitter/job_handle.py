@@ -420,12 +420,13 @@ class JobHandle:
             except (RecoverableError, UserError) as error:  # The model matters more than the refund, which can wait.
                 log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
                 is_refunded = False
+        chain = self._connection.chain
+        pool_number = None
         if job.recorded_steps < job.terms.steps:
             with suppress(RecoverableError):  # The cause of the early end matters more.
-                pool = self._connection.chain.pools.find_pool(job)
-                if pool:
-                    log.warning(describe_pool(pool))
-        raise_if_failed(self._connection.chain, job, self._history, statuses=statuses, is_refunded=is_refunded)
+                if pool_number := chain.pools.find_pool_number(job):
+                    log.warning(describe_pool(chain.pools.get_pool(pool_number)))
+        raise_if_failed(chain, job, self._history, statuses=statuses, is_refunded=is_refunded, pool_number=pool_number)
 
     def _read_spec(self, job: Job) -> JobSpec | None:
         job_file = self._store.read(job.terms.job_file)
@@ -444,7 +445,10 @@ def upload_job(connection: Connection, job: Job, blobs: Sequence[Blob], *, spec:
     except CoordinatorUnavailableError as error:
         if transfers.is_final_refusal(error):
             closed = JobHandle(connection, job.number).close()
-            outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
+            if pool_number := connection.chain.pools.find_pool_number(job):
+                outcome = f"its budget goes back to pool {pool_number}"
+            else:
+                outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
             raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}") from None
         raise CoordinatorUnavailableError(
             f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
@@ -453,9 +457,18 @@ def upload_job(connection: Connection, job: Job, blobs: Sequence[Blob], *, spec:
 
 
 def raise_if_failed(
-    chain: ChainClient, job: Job, history: JobHistory | None, *, statuses: Sequence[SeenStatus], is_refunded: bool
+    chain: ChainClient,
+    job: Job,
+    history: JobHistory | None,
+    *,
+    statuses: Sequence[SeenStatus],
+    is_refunded: bool,
+    pool_number: int | None = None,
 ) -> None:
-    """Raise an error with the cause and the way out if the job has failed. The job must be over."""
+    """Raise an error with the cause and the way out if the job has failed.
+
+    The job must be over. `pool_number` names the pool that has paid for the job, if any.
+    """
     ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
     if history and history.diverged:
         raise DivergedError(
@@ -482,9 +495,8 @@ def raise_if_failed(
         )
     if not job.is_accepted:
         refund = ". The whole budget is refunded" if is_refunded else ""
-        with suppress(RecoverableError):  # The verifiers' reasons matter more.
-            if pool_number := chain.pools.find_pool_number(job):
-                refund = f". The whole budget goes back to pool {pool_number}"
+        if pool_number:
+            refund = f". The whole budget goes back to pool {pool_number}"
         raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
     if history and history.failure:
         raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
@@ -495,7 +507,7 @@ def raise_if_failed(
         )
     if job.closes_for_lack_of_workers:
         # A pool's prices are fixed.
-        advice = "" if chain.pools.find_pool_number(job) else "; offer more with --price"
+        advice = "" if pool_number else "; offer more with --price"
         raise FatalError(f"{ended}, because it had no worker for a day{advice}")
     cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
     raise FatalError(f"{ended}, because it {cause}")

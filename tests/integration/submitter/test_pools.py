@@ -219,6 +219,17 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
         assert "set SENTINEL_HOME" in words(sentinel("job", "watch", "2", code=2))
 
 
+def test_the_budget_of_a_job_whose_data_is_refused_goes_back_to_its_pool(organizer: Submitter) -> None:
+    quote = organizer.quote(Options(**OPEN))
+    fill(organizer, quote)
+    organizer.coordinator.stop()
+    organizer.coordinator.settings = replace(organizer.coordinator.settings, max_blob_bytes=1000)
+    organizer.coordinator.start()
+    with pytest.raises(ConfigError, match="back to pool 1"):
+        organizer.post(quote)
+    assert read_pool(organizer).state == "full"
+
+
 def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submitter) -> None:
     market, quote = organizer.market, organizer.quote(Options(**OPEN, deadline_hours=24 * 20))
     organizer.client.open_pool(quote)
