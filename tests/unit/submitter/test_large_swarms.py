@@ -179,6 +179,8 @@ def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
 
 
 def test_a_model_that_fits_only_with_local_steps_gets_them_or_is_refused_for_its_round() -> None:
-    assert plan_job(make_large_request("4B", compute_class="native", steps=64)).spec.training.local_steps == 2
+    # Muon would get local steps in any case.
+    request = make_large_request("4B", compute_class="native", steps=64, optimizer="adamw")
+    assert plan_job(request).spec.training.local_steps == 2
     with pytest.raises(ConfigError, match="longer --round-seconds"):
         plan_job(make_large_request("4B", compute_class="native", round_seconds=600))

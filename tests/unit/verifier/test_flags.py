@@ -87,9 +87,11 @@ def test_flags_get_a_quarter_of_the_replays_while_samples_wait(
 
 @pytest.mark.usefixtures("flag_everything", "keeps_newest")
 @pytest.mark.parametrize("false_round", [0, 1], ids=["the drawn update", "the flag"])
+@pytest.mark.parametrize("samples_per_flag", [0, 3], ids=["flag first", "sample first"])
 def test_a_flag_can_fail_its_sample_but_not_pass_it(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, false_round: int
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, false_round: int, samples_per_flag: int
 ) -> None:
+    monkeypatch.setattr("verifier.audits.auditor._SAMPLES_PER_FLAG", samples_per_flag)
     job = start_job(**TWO_ROUNDS)
     choices = iter([1, 0])  # The cheat is flagged only in the second round.
     monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[next(choices)])

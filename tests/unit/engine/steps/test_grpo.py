@@ -243,7 +243,9 @@ def test_a_portable_audit_of_an_honest_step_does_not_sample(
 ) -> None:
     job = Job(lora, portable=True)
     claim = job.claim()
-    monkeypatch.delattr("sentinel_market.engine.layers.decoder.Decoder.sample")
+    monkeypatch.setattr(
+        "sentinel_market.engine.layers.decoder.Decoder.sample", lambda *_, **__: pytest.fail("the audit samples")
+    )
     assert audit_claim(job.model, claim, job.config).passed
 
 
