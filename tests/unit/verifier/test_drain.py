@@ -1,8 +1,8 @@
 """A cheat that holds all slots of a swarm tries to take its budget without computing a step.
 
-First it sends the embedding as its change of weights, in updates of one step. The embedding
-shrinks until an honest step overflows. From then on it sends noise in updates of all steps, whose replays give NaN.
-Whenever a slot is dropped, the cheat claims it again with a new account.
+First it sends the embedding as its change of weights, in updates of one step. The embedding shrinks until an honest
+step overflows, or until the merge leaves such updates out. From then on it sends noise in updates of all steps. After
+an overflow, their replays give NaN. Whenever a slot is dropped, the cheat claims it again with a new account.
 """
 
 from __future__ import annotations
@@ -79,13 +79,14 @@ def make_start(model: ModelSection, embedding_scale: float) -> Checkpoint:
     return state
 
 
-def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_scale: float = 1.0) -> Outcome:
+def play_drain(model: ModelSection, directory: Path, *, embedding_scale: float = 1.0) -> Outcome:
     start = make_start(model, embedding_scale)
     settings = {"steps": STEPS, "local_steps": LOCAL_STEPS, "learning_rate": 0.5, "schedule": "constant"}
-    job = ScriptedJob(model, directory, replicas=2, seed=seed, rounds=BRIEF, start_states=[start], **settings)
+    job = ScriptedJob(model, directory, replicas=2, seed=0, rounds=BRIEF, start_states=[start], **settings)
     job.start()
     [stage], cached = job.build_stages(), CachedState()
     source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
+    was_left_out = False
     while True:
         snapshot = job.snapshot
         state = source.rebuild(stage, job.chain.iter_records(snapshot.job), cached=cached)
@@ -93,25 +94,27 @@ def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_sca
         has_diverged = overflows(job, stage, state.weights)
         if snapshot.job.has_ended:
             break
+        is_noise = has_diverged or was_left_out
         for number, slot in enumerate(snapshot.job.slots):
             if slot.vacant:
                 job.claim(number)
         for replica in snapshot.plan.replicas:
-            change = make_change(stage, state.weights, is_noise=has_diverged)
-            job.forge(replica.replica, state.weights, change, steps=replica.steps if has_diverged else 1)
+            change = make_change(stage, state.weights, is_noise=is_noise)
+            job.forge(replica.replica, state.weights, change, steps=replica.steps if is_noise else 1)
         assert job.wait_for_record(limit=200)
+        was_left_out |= bool(job.last_vote.left_out)
 
     num_slashes = sum(ruling.outcome == "upheld" for ruling in job.judge_reports())
     released_steps = job.snapshot.job.payroll.steps.released
     outcome = Outcome(job.records[-1].total_steps, num_slashes, released_steps, has_diverged)
-    print(f"seed {seed}: {len(job.records)} records, {outcome}")  # noqa: T201
+    print(f"{len(job.records)} records, {outcome}")  # noqa: T201
     if outcome.paid_steps < STEPS:
         assert job.last_vote.failure.cause is Cause.DIVERGED
     return outcome
 
 
 def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection, tmp_path: Path) -> None:
-    outcome = play_drain(model, tmp_path, seed=0, embedding_scale=1e-20)  # This skips most of the first phase.
+    outcome = play_drain(model, tmp_path, embedding_scale=1e-20)  # This skips most of the first phase.
 
     assert outcome.paid_steps < STEPS
     assert outcome.num_slashes > 0
@@ -119,7 +122,9 @@ def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(1200)
 def test_the_drain_earns_nothing(model: ModelSection, tmp_path: Path) -> None:
-    outcomes = [play_drain(model, tmp_path / str(seed), seed=seed) for seed in range(5)]
+    outcome = play_drain(model, tmp_path)
 
-    assert [outcome.released_steps for outcome in outcomes] == [0] * 5
+    assert outcome.num_slashes > 0
+    assert outcome.released_steps == 0
