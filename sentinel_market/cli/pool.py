@@ -16,6 +16,7 @@ from sentinel_market.protocol.pool import Pool, describe_architecture
 from sentinel_market.submitter.backing import review_pool
 from sentinel_market.submitter.books import describe_pool, find_current_job
 from sentinel_market.utils.amounts import brief_amount, show_amount
+from sentinel_market.utils.errors import ConfigError
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
 _key = click.option("--key", default="", metavar="NAME", help="Key of the backer, if you have several.")
@@ -80,7 +81,13 @@ def refund(context: CommandContext, number: int, key: str) -> None:
     Repeat it if held or frozen pay is returned later.
     """
     context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
-    sender = context.cold_client(key or choose_submitter(context.keystore))
+    name = key or choose_submitter(context.keystore)
+    if not key and not context.keystore.has(name):
+        raise ConfigError(
+            f"there is no backer's key in {context.settings.home}; set SENTINEL_HOME to the home that has pledged, or "
+            "add your wallet's key with `sentinel key import NAME`"
+        )
+    sender = context.cold_client(name)
     amount = sender.pools.refund(number)
     text = f"{brief_amount(amount)} has returned to your wallet."
     pool = sender.pools.get_pool(number)
