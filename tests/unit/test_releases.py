@@ -26,7 +26,7 @@ from sentinel_market.utils.settings import Settings
 from sentinel_market.utils.version import NUMERICS_VERSION
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ["0.28.0"]
+RELEASES = ["0.28.0", "0.29.0"]
 PINS = {
     12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
