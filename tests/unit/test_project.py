@@ -174,13 +174,6 @@ def test_the_licence_is_apache_2() -> None:
     assert PYPROJECT["project"]["license"] == "Apache-2.0"
 
 
-def test_the_changelog_has_an_unreleased_section_with_entries() -> None:
-    text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    section = re.search(r"^## Unreleased\n(.*?)(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
-    assert section is not None, "CHANGELOG.md has no section 'Unreleased'"
-    assert re.search(r"^- \w", section.group(1), re.MULTILINE)
-
-
 def test_every_package_of_the_tree_is_installed_with_it() -> None:
     """A folder without __init__.py, or a data file that is not listed, is missing from an installation."""
     for top in ("sentinel_market", "worker", "verifier", "lab"):

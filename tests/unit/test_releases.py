@@ -23,7 +23,7 @@ from sentinel_market.train.evaluation.inference import evaluate_model
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import Settings
-from sentinel_market.utils.version import NUMERICS_VERSION
+from sentinel_market.utils.version import NUMERICS_VERSION, __version__
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ["0.28.0", "0.29.0"]
@@ -48,6 +48,13 @@ def test_a_release_needs_its_own_tag_and_a_dated_changelog() -> None:
     assert "v1.3.0" in str(find_problem("v1.3.0", "1.2.0", dated))
     assert "Unreleased" in str(find_problem("v1.2.0", "1.2.0", "\n## Unreleased\n" + dated))
     assert find_problem("v1.2.0", "1.2.0", "\n## 1.2.0\n")
+
+
+def test_the_changelog_begins_with_unreleased_changes_or_with_this_release() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    title, _, entries = changelog.split("\n## ")[1].partition("\n")
+    assert title == "Unreleased" or find_problem(f"v{__version__}", __version__, changelog) is None
+    assert entries.strip()
 
 
 @pytest.fixture(params=RELEASES)
