@@ -5,6 +5,7 @@ If a test of an archive fails, change the code, and never the archive: users hav
 
 from __future__ import annotations
 
+import re
 import shutil
 import tomllib
 from contextlib import closing
@@ -54,7 +55,7 @@ def test_the_changelog_begins_with_unreleased_changes_or_with_this_release() -> 
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     title, _, entries = changelog.split("\n## ")[1].partition("\n")
     assert title == "Unreleased" or find_problem(f"v{__version__}", __version__, changelog) is None
-    assert entries.strip()
+    assert re.search(r"^- \w", entries, re.MULTILINE)
 
 
 @pytest.fixture(params=RELEASES)
