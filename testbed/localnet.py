@@ -10,6 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import httpx
+
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.hardhat import start_hardhat_node
@@ -111,6 +113,12 @@ class LocalNet:
         self.chain.give_gas(owner_key.address)
         network = self.chain.deploy(owner=owner_key.address, **(defaults | options))
         return TestNetwork(self.chain, replace(network, poll_seconds=0.25, **manifest), owner_key)
+
+    def read_gas(self, block: int) -> int:
+        """Return the gas that a block has used. The node also mines an empty block every second."""
+        # The product's client keeps only the fields of a block that it needs.
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": [hex(block), False]}
+        return int(httpx.post(self.url, json=request, trust_env=False, timeout=60).json()["result"]["gasUsed"], 16)
 
 
 @contextmanager

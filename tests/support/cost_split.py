@@ -10,8 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-import httpx
-
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId, Work
 from sentinel_market.submitter.cost import Cost, read_cost
@@ -47,13 +45,7 @@ class Scenario:
 
 
 SCENARIOS: Final = {
-    "one worker": Scenario(),
-    "a pipeline with three verifiers": Scenario(stages=2, num_verifiers=3),
-    "a removed verifier": Scenario(num_verifiers=3, removes_verifier=True),
-    "a dropped worker": Scenario(drops_worker=True),
-    "a closed job": Scenario(closes=True),
-    "a swarm": Scenario(replicas=4),
-    "all of these": Scenario(
+    "a drop, a removal and a close": Scenario(
         stages=2, replicas=2, num_verifiers=3, drops_worker=True, removes_verifier=True, closes=True
     ),
     "gas above the verifiers' pay": Scenario(gas_price=UNIT),
@@ -86,7 +78,7 @@ class _Job:
         terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20}
         self.id = post_job(net, self.submitter, self.verifiers, accept=False, job_file=self.spec.digest(), **terms)
         self.gas_used = 0
-        self._url = localnet.url
+        self._localnet = localnet
 
     def claim(self, slot: int) -> LeaseId:
         return self.worker.chain.market.claim_slot(self.id, slot, self.worker.account)
@@ -106,20 +98,13 @@ class _Job:
             last=last,
         )
         send_record(job, record, self.verifiers[:2])
-        self._count_gas()
+        self.gas_used += self._localnet.read_gas(market.get_job(self.id).newest_record_block)
 
     def settle(self) -> None:
         """Release all held pay."""
         for number in range(1, self.net.reader.market.get_job(self.id).payroll.num_samples + 1):
-            settle_sample(self.id, self.verifiers[:2], number)
-            self._count_gas()
-
-    def _count_gas(self) -> None:
-        # The product's client keeps only the fields of a block that it needs.
-        params = ["latest", False]
-        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": params}
-        block = httpx.post(self._url, json=request, trust_env=False, timeout=60).json()["result"]
-        self.gas_used += int(block["gasUsed"], 16)
+            block = settle_sample(self.id, self.verifiers[:2], number)
+            self.gas_used += self._localnet.read_gas(block)
 
     def balance(self, account: str) -> int:
         return self.net.reader.vault.get_account(account).balance

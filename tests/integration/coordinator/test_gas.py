@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import httpx
 import pytest
 
 from sentinel_market.protocol.costs.fees import record_cost, samples_cost
@@ -28,7 +27,7 @@ def test_the_estimate_covers_a_record_of_new_workers_with_its_settlements(
     record = replace(record, roster=(*roster, *[GAP] * num_vacant), cursors=(1,) * num_staffed + (0,) * num_vacant)
     send_record(job.read(), record, job.parties.verifiers)
 
-    used = read_gas(localnet, job.read().newest_record_block)
+    used = localnet.read_gas(job.read().newest_record_block)
     estimate = record_cost(job.spec, num_verifiers, gas_price=1_000_000, num_staffed=num_staffed)
     if job.spec.is_swarm:
         # The record has opened a sample for each worker, which the job's end closes.
@@ -37,11 +36,6 @@ def test_the_estimate_covers_a_record_of_new_workers_with_its_settlements(
         send_record(ended, last, job.parties.verifiers)
         for number in range(1, num_staffed + 1):
             block = settle_sample(ended.id, job.parties.verifiers, number)
-            used += read_gas(localnet, block)
+            used += localnet.read_gas(block)
         estimate += samples_cost(num_staffed, num_verifiers, gas_price=1_000_000)
     assert used <= estimate <= 2 * used
-
-
-def read_gas(localnet: LocalNet, block: int) -> int:
-    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": [hex(block), False]}
-    return int(httpx.post(localnet.url, json=request, trust_env=False, timeout=60).json()["result"]["gasUsed"], 16)

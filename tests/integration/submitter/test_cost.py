@@ -13,7 +13,7 @@ pytestmark = pytest.mark.chain
 
 
 def test_each_part_equals_its_balance_after_a_drop_a_removal_and_a_close(localnet: LocalNet, tmp_path: Path) -> None:
-    outcome = run_scenario(localnet, SCENARIOS["all of these"], tmp_path)
+    outcome = run_scenario(localnet, SCENARIOS["a drop, a removal and a close"], tmp_path)
     cost = outcome.cost
     assert set(outcome.errors.values()) == {0}
     assert cost.workers + cost.verifiers + cost.gas + cost.fees == cost.total
