@@ -11,12 +11,11 @@ from sentinel_market.cli.output import format_paragraph, format_table, to_json
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.funds import require_funds
-from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.identity import choose_submitter, get_submitter
 from sentinel_market.protocol.pool import Pool, describe_architecture
 from sentinel_market.submitter.backing import review_pool
 from sentinel_market.submitter.books import describe_pool, find_current_job
 from sentinel_market.utils.amounts import brief_amount, show_amount
-from sentinel_market.utils.errors import ConfigError
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
 _key = click.option("--key", default="", metavar="NAME", help="Key of the backer, if you have several.")
@@ -81,13 +80,7 @@ def refund(context: CommandContext, number: int, key: str) -> None:
     Repeat it if held or frozen pay is returned later.
     """
     context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
-    name = key or choose_submitter(context.keystore)
-    if not key and not context.keystore.has(name):
-        raise ConfigError(
-            f"there is no backer's key in {context.settings.home}; set SENTINEL_HOME to the home that has pledged, or "
-            "add your wallet's key with `sentinel key import NAME`"
-        )
-    sender = context.cold_client(name)
+    sender = context.cold_client(get_submitter(context.keystore, key).name)
     amount = sender.pools.refund(number)
     text = f"{brief_amount(amount)} has returned to your wallet."
     pool = sender.pools.get_pool(number)

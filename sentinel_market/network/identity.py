@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.keys import Keystore
+from sentinel_market.network.keys import Identity, Keystore
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.utils.errors import ConfigError
@@ -53,6 +53,24 @@ def choose_submitter(keystore: Keystore) -> str:
     if len(names) > 1:
         raise ConfigError(f"say with --key which identity is the submitter: {', '.join(names)}")
     return names[0]
+
+
+def get_submitter(keystore: Keystore, name: str | None) -> Identity:
+    """Return the existing identity that posts or backs jobs. Without a `name`, `choose_submitter` names it.
+
+    Raises:
+        UserError: There is no such identity, or there are several.
+    """
+    if name:
+        return keystore.get(name)
+    name = choose_submitter(keystore)
+    if not keystore.has(name):
+        raise ConfigError(
+            f"there is no submitter's or backer's key in {keystore.directory}; set SENTINEL_HOME to the home that has "
+            "posted or backed the job, add your wallet's key with `sentinel key import NAME`, or, before your first "
+            "job, run `sentinel key new NAME`"
+        )
+    return keystore.get(name)
 
 
 def choose_only_identity(keystore: Keystore) -> str:

@@ -10,7 +10,7 @@ from getpass import getpass
 from sentinel_market.network.chain import submitter
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.identity import get_submitter
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -19,7 +19,6 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.store import JobStore
-from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -64,14 +63,7 @@ class Connection:
     @cached_property
     def identity(self) -> Identity:
         """The identity that pays. Raises UserError if there is none, or if there are several."""
-        keystore = Keystore(self.settings.keys_dir)
-        name = self._key_name or choose_submitter(keystore)
-        if not self._key_name and not keystore.has(name):
-            raise ConfigError(
-                f"there is no key in {self.settings.home}; create one with `sentinel key new NAME`, or set "
-                "SENTINEL_HOME to the home with the key that has posted or backed the job"
-            )
-        return keystore.get(name)
+        return get_submitter(Keystore(self.settings.keys_dir), self._key_name)
 
     @cached_property
     def sender(self) -> ChainClient:

@@ -216,8 +216,10 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
         for command in (("pull", "2", "model"), ("watch", "2", "--once"), ("continue", "2", "--budget=1")):
             assert "or its backers, can read it" in words(sentinel("job", *command, code=2))
     with patch.dict(os.environ, SENTINEL_HOME=str(Path("empty").absolute()), SENTINEL_NETWORK=str(network_file)):
-        assert "set SENTINEL_HOME" in words(sentinel("job", "watch", "2", code=2))
-        assert "key import" in words(sentinel("job", "refund", "1", code=2))
+        for command in (("watch", "2"), ("close", "2"), ("refund", "1")):
+            message = words(sentinel("job", *command, code=2))
+            assert "set SENTINEL_HOME" in message
+            assert "key import" in message
 
 
 def test_the_budget_of_a_job_whose_data_is_refused_goes_back_to_its_pool(organizer: Submitter) -> None:
