@@ -79,10 +79,10 @@ def make_start(model: ModelSection, embedding_scale: float) -> Checkpoint:
     return state
 
 
-def play_drain(model: ModelSection, directory: Path, *, embedding_scale: float = 1.0) -> Outcome:
+def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_scale: float = 1.0) -> Outcome:
     start = make_start(model, embedding_scale)
     settings = {"steps": STEPS, "local_steps": LOCAL_STEPS, "learning_rate": 0.5, "schedule": "constant"}
-    job = ScriptedJob(model, directory, replicas=2, seed=0, rounds=BRIEF, start_states=[start], **settings)
+    job = ScriptedJob(model, directory, replicas=2, seed=seed, rounds=BRIEF, start_states=[start], **settings)
     job.start()
     [stage], cached = job.build_stages(), CachedState()
     source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
@@ -114,7 +114,7 @@ def play_drain(model: ModelSection, directory: Path, *, embedding_scale: float =
 
 
 def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection, tmp_path: Path) -> None:
-    outcome = play_drain(model, tmp_path, embedding_scale=1e-20)  # This skips most of the first phase.
+    outcome = play_drain(model, tmp_path, seed=0, embedding_scale=1e-20)  # This skips most of the first phase.
 
     assert outcome.paid_steps < STEPS
     assert outcome.num_slashes > 0
@@ -123,8 +123,9 @@ def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_the_drain_earns_nothing(model: ModelSection, tmp_path: Path) -> None:
-    outcome = play_drain(model, tmp_path)
+@pytest.mark.parametrize("seed", range(5))
+def test_the_drain_earns_nothing(model: ModelSection, tmp_path: Path, seed: int) -> None:
+    outcome = play_drain(model, tmp_path, seed=seed)
 
     assert outcome.num_slashes > 0
     assert outcome.released_steps == 0
