@@ -115,7 +115,7 @@ class LocalNet:
         return TestNetwork(self.chain, replace(network, poll_seconds=0.25, **manifest), owner_key)
 
     def read_gas(self, block: int) -> int:
-        """Return the gas that a block has used. The node also mines an empty block every second."""
+        """Return the gas that a block has used. Pass a transaction's own block, because an empty one may follow."""
         # The product's client keeps only the fields of a block that it needs.
         request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": [hex(block), False]}
         return int(httpx.post(self.url, json=request, trust_env=False, timeout=60).json()["result"]["gasUsed"], 16)

@@ -25,7 +25,7 @@ from sentinel_market.network.chain.submitter import (
     list_newest_jobs,
     require_poster,
 )
-from sentinel_market.network.identity import get_submitter
+from sentinel_market.network.identity import require_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
@@ -249,7 +249,7 @@ def close(context: CommandContext, number: int, key: str) -> None:
     Anybody can close a pool's job that has stalled, by running this twice, three days apart.
     """
     job = get_job(context.reader, number)
-    identity = get_submitter(context.keystore, key)
+    identity = require_submitter(context.keystore, key)
     pool = context.reader.pools.find_pool(job)
     if pool and pool.organizer != identity.account:
         if job.is_closed:

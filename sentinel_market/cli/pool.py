@@ -11,7 +11,7 @@ from sentinel_market.cli.output import format_paragraph, format_table, to_json
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.funds import require_funds
-from sentinel_market.network.identity import choose_submitter, get_submitter
+from sentinel_market.network.identity import choose_submitter, require_submitter
 from sentinel_market.protocol.pool import Pool, describe_architecture
 from sentinel_market.submitter.backing import review_pool
 from sentinel_market.submitter.books import describe_pool, find_current_job
@@ -80,7 +80,7 @@ def refund(context: CommandContext, number: int, key: str) -> None:
     Repeat it if held or frozen pay is returned later.
     """
     context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
-    sender = context.cold_client(get_submitter(context.keystore, key).name)
+    sender = context.cold_client(require_submitter(context.keystore, key).name)
     amount = sender.pools.refund(number)
     text = f"{brief_amount(amount)} has returned to your wallet."
     pool = sender.pools.get_pool(number)

@@ -55,7 +55,7 @@ def choose_submitter(keystore: Keystore) -> str:
     return names[0]
 
 
-def get_submitter(keystore: Keystore, name: str | None) -> Identity:
+def require_submitter(keystore: Keystore, name: str | None) -> Identity:
     """Return the existing identity that posts or backs jobs. Without a `name`, `choose_submitter` names it.
 
     Raises:
@@ -64,13 +64,16 @@ def get_submitter(keystore: Keystore, name: str | None) -> Identity:
     if name:
         return keystore.get(name)
     name = choose_submitter(keystore)
-    if not keystore.has(name):
-        raise ConfigError(
-            f"there is no submitter's or backer's key in {keystore.directory}; set SENTINEL_HOME to the home that has "
-            "posted or backed the job, add your wallet's key with `sentinel key import NAME`, or, before your first "
-            "job, run `sentinel key new NAME`"
-        )
-    return keystore.get(name)
+    if keystore.has(name):
+        return keystore.get(name)
+    problem = (
+        f"there is no submitter's or backer's key in {keystore.directory}; set SENTINEL_HOME to the home that has "
+        "posted or backed the job, add your wallet's key with `sentinel key import NAME`, or, before your first job, "
+        "run `sentinel key new NAME`"
+    )
+    if others := [identity.name for identity in keystore.identities()]:
+        problem += f". To use the key of another role, name it with --key: {', '.join(others)}"
+    raise ConfigError(problem)
 
 
 def choose_only_identity(keystore: Keystore) -> str:

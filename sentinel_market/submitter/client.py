@@ -448,7 +448,7 @@ class Client:
         if set(job.terms.allowed_workers) != set(quote.terms.allowed_workers):
             raise ConfigError(
                 f"job {job.number} is paid for this request, but with other --allow-workers; "
-                f"get a refund with `sentinel job close {job.number}`, and try again"
+                f"cancel it with `sentinel job close {job.number}`, and try again"
             )
         return job, specs[job.terms.job_file]
 

@@ -10,7 +10,7 @@ from getpass import getpass
 from sentinel_market.network.chain import submitter
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.network.identity import get_submitter
+from sentinel_market.network.identity import require_submitter
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -63,7 +63,7 @@ class Connection:
     @cached_property
     def identity(self) -> Identity:
         """The identity that pays. Raises UserError if there is none, or if there are several."""
-        return get_submitter(Keystore(self.settings.keys_dir), self._key_name)
+        return require_submitter(Keystore(self.settings.keys_dir), self._key_name)
 
     @cached_property
     def sender(self) -> ChainClient:

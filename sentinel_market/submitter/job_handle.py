@@ -452,7 +452,7 @@ def upload_job(connection: Connection, job: Job, blobs: Sequence[Blob], *, spec:
             raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}") from None
         raise CoordinatorUnavailableError(
             f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
-            f"the upload, or get a refund with `sentinel job close {job.number}`"
+            f"the upload, or cancel the job with `sentinel job close {job.number}`"
         ) from None
 
 
@@ -463,11 +463,12 @@ def raise_if_failed(
     *,
     statuses: Sequence[SeenStatus],
     is_refunded: bool,
-    pool_number: int | None = None,
+    pool_number: int | None,
 ) -> None:
     """Raise an error with the cause and the way out if the job has failed.
 
-    The job must be over. `pool_number` names the pool that has paid for the job, if any.
+    The job must be over. `pool_number` names the pool that has paid for it, and is None if there is none or if it
+    is unknown.
     """
     ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
     if history and history.diverged:

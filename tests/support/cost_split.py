@@ -44,14 +44,6 @@ class Scenario:
     gas_price: int = 1_000_000
 
 
-SCENARIOS: Final = {
-    "a drop, a removal and a close": Scenario(
-        stages=2, replicas=2, num_verifiers=3, drops_worker=True, removes_verifier=True, closes=True
-    ),
-    "gas above the verifiers' pay": Scenario(gas_price=UNIT),
-}
-
-
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
     """The split of a job's cost, and what the chain shows.

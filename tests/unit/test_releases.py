@@ -54,8 +54,9 @@ def test_a_release_needs_its_own_tag_and_a_dated_changelog() -> None:
 def test_the_changelog_begins_with_unreleased_changes_or_with_this_release() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     title, _, entries = changelog.split("\n## ")[1].partition("\n")
-    assert title == "Unreleased" or find_problem(f"v{__version__}", __version__, changelog) is None
-    assert re.search(r"^- \w", entries, re.MULTILINE)
+    is_release = find_problem(f"v{__version__}", __version__, changelog) is None
+    assert title == "Unreleased" or is_release, "begin the changelog with a section `## Unreleased`"
+    assert re.search(r"^- \w", entries, re.MULTILINE), f"add a list entry to the section {title}"
 
 
 @pytest.fixture(params=RELEASES)

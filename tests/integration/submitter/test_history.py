@@ -305,7 +305,9 @@ def test_a_complete_job_whose_last_checkpoint_overflows_is_no_success(script: Sc
     script.publish(script.verifiers[1], message)
     script.history.refresh()
     with pytest.raises(DivergedError, match=f"{steps} of {steps} steps"):
-        raise_if_failed(script.market.chain, script.history.job, script.history, statuses=(), is_refunded=True)
+        raise_if_failed(
+            script.market.chain, script.history.job, script.history, statuses=(), is_refunded=True, pool_number=None
+        )
 
 
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:

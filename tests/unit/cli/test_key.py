@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.identity import choose_submitter, require_submitter
 from sentinel_market.network.keys import Keystore
-from sentinel_market.utils.errors import KeystoreError
+from sentinel_market.utils.errors import ConfigError, KeystoreError
 from tests.support.command_line import PASSWORD, CommandLine
 
 SECRET = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
@@ -33,9 +33,15 @@ def test_a_copy_of_the_keys_and_the_password_is_a_backup(sentinel: CommandLine, 
 
 @pytest.mark.slow
 def test_the_keys_of_other_roles_do_not_pay_for_jobs(sentinel: CommandLine) -> None:
-    for name in ("worker", "verifier", "owner", "tess"):
+    keystore = Keystore(sentinel.home / "keys")
+    for name in ("worker", "verifier", "owner"):
         sentinel("key", "new", name, "--light")
-    assert choose_submitter(Keystore(sentinel.home / "keys")) == "tess"
+    with pytest.raises(ConfigError, match="--key: owner, verifier, worker"):
+        require_submitter(keystore, None)
+    assert require_submitter(keystore, "worker").name == "worker"
+
+    sentinel("key", "new", "tess", "--light")
+    assert choose_submitter(keystore) == "tess"
 
 
 def test_an_imported_key_is_encrypted_and_never_overwritten(

@@ -116,6 +116,7 @@ def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_sca
 def test_the_drain_ends_as_diverged_and_its_noise_is_slashed(model: ModelSection, tmp_path: Path) -> None:
     outcome = play_drain(model, tmp_path, seed=0, embedding_scale=1e-20)  # This skips most of the first phase.
 
+    assert outcome.has_diverged
     assert outcome.paid_steps < STEPS
     assert outcome.num_slashes > 0
     assert outcome.released_steps == 0

@@ -91,6 +91,7 @@ def test_flags_get_a_quarter_of_the_replays_while_samples_wait(
 def test_a_flag_can_fail_its_sample_but_not_pass_it(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, false_round: int, samples_per_flag: int
 ) -> None:
+    """A job's first flag always goes first. The order concerns the second flag, which is the cheat's."""
     monkeypatch.setattr("verifier.audits.auditor._SAMPLES_PER_FLAG", samples_per_flag)
     job = start_job(**TWO_ROUNDS)
     choices = iter([1, 0])  # The cheat is flagged only in the second round.
