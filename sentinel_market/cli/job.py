@@ -40,6 +40,9 @@ _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option(
     "--key", default="", metavar="NAME", help="Key that submitted or backed the job, if you have several."
 )
+_network = click.option(
+    "--network", metavar="LINE", help="Join line of the job's network, which later commands remember."
+)
 
 
 @click.group("job")
@@ -133,7 +136,7 @@ def show(context: CommandContext, number: int) -> None:
 @_job_number
 @_key
 @click.option("--once", is_flag=True, help="Print the current progress and exit.")
-@click.option("--network", metavar="LINE", help="Join line of the job's network, which later commands remember.")
+@_network
 @click.option("--answer-from", type=PATH, metavar="FOLDER", help="A GRPO job's answering folder, which replaces --key.")
 @click.option("--reward", "rewards", multiple=True, metavar="FILE.py:FUNCTION", help="New place of each Python reward.")
 @click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="New place of the environment.")
@@ -208,7 +211,7 @@ def watch(
     metavar="FILE",
     help="The chat_template.jinja of its result, if the job was posted from another machine.",
 )
-@click.option("--network", metavar="LINE", help="Join line of the job's network, which later commands remember.")
+@_network
 def pull(context: CommandContext, *, number: int, folder: Path, key: str, network: str | None, **options: Any) -> None:
     """Download a job's latest model to a new directory, and verify it against the chain.
 
@@ -242,12 +245,15 @@ def pull(context: CommandContext, *, number: int, folder: Path, key: str, networ
 @subcommand(job_group, "close", example="sentinel job close 1")
 @_job_number
 @_key
-def close(context: CommandContext, number: int, key: str) -> None:
+@_network
+def close(context: CommandContext, number: int, key: str, network: str | None) -> None:
     """Stop a job and refund its unspent budget. Completed work is still paid.
 
     Held and frozen pay stays in escrow. Repeat the command if some of it is returned later.
     Anybody can close a pool's job that has stalled, by running this twice, three days apart.
     """
+    if network is not None:
+        use_join_line(context, network)
     job = get_job(context.reader, number)
     identity = require_submitter(context.keystore, key)
     pool = context.reader.pools.find_pool(job)
@@ -260,6 +266,9 @@ def close(context: CommandContext, number: int, key: str) -> None:
         require_poster(context.reader, job, identity)
         closed = close_and_refund(context.cold_client(identity.name), job)
         text = describe_pool(context.reader.pools.get_pool(pool.number)) if pool else describe_refund(closed)
+    newest = pool.last_posted if pool else None
+    if newest and newest.number != number and not newest.is_closed:
+        text = f"Job {number} is over, but its run goes on. To stop it, run `sentinel job close {newest.number}`."
     job = get_job(context.reader, number)
     context.print_result(_job_json(job, get_job_state(job)), text)
 

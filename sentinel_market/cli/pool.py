@@ -19,12 +19,15 @@ from sentinel_market.utils.amounts import brief_amount, show_amount
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
 _key = click.option("--key", default="", metavar="NAME", help="Key of the backer, if you have several.")
+_network = click.option(
+    "--network", metavar="LINE", help="Join line of the pool's network, which later commands remember."
+)
 
 
 @command("pledge", example="sentinel job pledge 7\nsentinel job pledge 7 25")
 @_pool_number
 @click.argument("amount", required=False)
-@click.option("--network", metavar="LINE", help="Join line of the pool's network, which later commands remember.")
+@_network
 @_key
 @yes_option
 def pledge(
@@ -73,12 +76,15 @@ def pledge(
 
 @command("refund", example="sentinel job refund 7")
 @_pool_number
+@_network
 @_key
-def refund(context: CommandContext, number: int, key: str) -> None:
+def refund(context: CommandContext, number: int, network: str | None, key: str) -> None:
     """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the run.
 
     Repeat it if held or frozen pay is returned later.
     """
+    if network is not None:
+        use_join_line(context, network)
     context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
     sender = context.cold_client(require_submitter(context.keystore, key).name)
     amount = sender.pools.refund(number)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from sentinel_market.network.chain.reverts import format_chain_time
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.pool import MAX_JOBS, Pool
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.text import format_count, format_duration
 
 
@@ -133,7 +133,8 @@ def describe_pool(pool: Pool) -> str:
     if pool.state == "funding":
         return (
             f"{name} has {show_amount(pool.pledged)} of {show_amount(pool.target)} from "
-            f"{format_count(pool.num_backers, 'backer')}, and closes in {format_duration(pool.closes_at - pool.time)}."
+            f"{format_count(pool.num_backers, 'backer')}. It lacks {brief_amount(pool.missing, is_needed=True)}, and "
+            f"closes in {format_duration(pool.closes_at - pool.time)}."
         )
     if pool.state == "full":
         return (

@@ -97,6 +97,7 @@ class RunReader(ViewReader):
         return RunDetailView(
             summary=self._summarize_run(pool, rows),
             organizer=pool.organizer,
+            missing=brief_amount(pool.missing, is_needed=True),
             min_pledge=brief_amount(pool.min_pledge, is_needed=True),
             terms=list_terms(terms),
             verifiers=terms.verifiers,

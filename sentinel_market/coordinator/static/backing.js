@@ -131,11 +131,12 @@ function actionButton({ isBusy }, action, label, { isPrimary = false, wallet = n
 function commandList(run, commands) {
   const { number } = run.summary;
   const pledge = `sentinel job pledge ${number} AMOUNT --network ${commands.line}`;
+  const refund = `sentinel job refund ${number} --network ${commands.line}`;
   const help = ["First ", installLink(), `. Pledge at least ${run.min_pledge}. It asks before it pays.`];
   return element(
     "ul",
     { class: "commands choices", "data-key": "commands" },
     takesPledges(run) && commandItem("Pledge from a terminal", pledge, help),
-    givesRefunds(run) && commandItem("Get a refund from a terminal", `sentinel job refund ${number}`),
+    givesRefunds(run) && commandItem("Get a refund from a terminal", refund),
   );
 }

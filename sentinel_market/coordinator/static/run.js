@@ -86,7 +86,7 @@ function describeState({ summary, waits_until: waitsUntil }) {
     full: `The pool is full. Its organizer can post the job until ${until}. Otherwise the refunds open.`,
     interrupted:
       `The run has stopped early. Its organizer can continue it with the remaining money until ${until}. ` +
-      "Otherwise the refunds open. A settlement of held pay moves that time.",
+      "Otherwise the refunds open. That time can come earlier: three days after the last held pay is settled.",
     expired: "The pool was not filled or its job was not posted in time. Every backer can take its pledge back.",
   }[summary.state];
 }
@@ -150,7 +150,7 @@ function volunteerCard({ summary, needs, needs_note: needsNote }, commands) {
   );
 }
 
-const fundingCard = ({ summary, books, min_pledge: minPledge }) =>
+const fundingCard = ({ summary, books, missing, min_pledge: minPledge }) =>
   card(
     "Funding",
     { hint: "A contract holds the pledges." },
@@ -158,6 +158,7 @@ const fundingCard = ({ summary, books, min_pledge: minPledge }) =>
       ["Backers", formatCount(summary.num_backers)],
       ["Pledged", strong(summary.pledged)],
       ...books,
+      summary.state === "funding" && ["Still missing", missing],
       summary.state === "funding" && ["Smallest pledge", minPledge],
       summary.state === "funding" && ["Closing time", formatTime(summary.closes_at)],
     ]),

@@ -115,7 +115,10 @@ class Backer {
 
   async useFaucet() {
     const body = JSON.stringify({ account: this.account, hot_key: this.account });
-    const response = await fetch("/faucet", { method: "POST", headers: { "Content-Type": "application/json" }, body });
+    const request = { method: "POST", headers: { "Content-Type": "application/json" }, body };
+    const response = await fetch("/faucet", request).catch(() => {
+      throw new WalletError("The faucet does not answer, so try again later.");
+    });
     if (!response.ok) throw new WalletError(toSentence(shorten(await response.text())));
     return "You have today's test tokens, and gas.";
   }

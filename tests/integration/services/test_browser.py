@@ -38,6 +38,7 @@ from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, buil
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.successor import derive_successor
+from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import accept_job, make_report, send_record, settle_sample, slash
@@ -430,10 +431,11 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("open", f"{url}/#/run/1")
     browser.run("waitForText", "Funding", "fineweb-edu", "Never refunded", "the usual waits", "north-lab")
     browser.run("waitForText", "2 to 16 slots", "Smallest pledge", "Closing time", "Traffic", "no ownership or revenue")
+    browser.run("waitForText", "Still missing", brief_amount(market.chain.pools.get_pool(1).missing, is_needed=True))
     browser.run("checkLayout", "run-funding")
     browser.run("copy", "Copy Pledge", f"sentinel job pledge 1 AMOUNT --network {line}")
     browser.run("copy", "Join as a worker", f"sentinel join {line}")
-    browser.run("copy", "Get a refund", "sentinel job refund 1")
+    browser.run("copy", "Get a refund", f"sentinel job refund 1 --network {line}")
 
     pledge(workers[-1], 1, 1000 * UNIT)
     job_id = organizer.cold_chain.pools.post_job(1)
@@ -465,7 +467,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
 
     end_early(market, job_id, verifier)
     browser.run("clickLink", "See the run")
-    browser.run("waitForText", "Interrupted", "can continue it with the remaining money until")
+    browser.run("waitForText", "Interrupted", "can continue it with the remaining money until", "can come earlier")
     browser.run("assertNoText", "sentinel job refund")
     last = play_successor(market, market.records(job_id)[10], verifier)
     market.net.advance_time(MAX_CONTINUING_SECONDS)

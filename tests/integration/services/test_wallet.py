@@ -104,6 +104,10 @@ def test_a_wallet_pledges_and_gets_refunds_and_no_mishap_costs_tokens(market: Ma
     assert token.balance_of(backer.account) == 100 * UNIT
     browser.run("assertNoProblems")
 
+    market.coordinator.stop()
+    browser.run("clickButton", "Get test tokens")
+    browser.run("waitForText", "The faucet does not answer")
+
 
 @pytest.mark.parametrize("mishap", ["another view", "a silent node"])
 def test_a_backer_learns_that_it_has_paid(market: Market, browser: Browser, mishap: str) -> None:  # noqa: F811

@@ -33,7 +33,7 @@ from sentinel_market.protocol.pool import (
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.utils.amounts import format_amount
+from sentinel_market.utils.amounts import brief_amount, format_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError, TransactionRejectedError
 from sentinel_market.utils.settings import load_settings
@@ -93,9 +93,12 @@ def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_ful
         assert "trust the organizer for the data" in words(review)
         half = format_amount(pool.target // 2)
         assert "nothing was pledged" in sentinel("job", "pledge", "1", half, code=2)
-        sentinel("job", "pledge", "1", half, "--yes")
+        pledged = words(sentinel("job", "pledge", "1", half, "--yes"))
+        assert f"It lacks {brief_amount(pool.target - pool.target // 2, is_needed=True)}" in pledged
         assert token.balance_of(account) == FUNDS - pool.target // 2
-        sentinel("job", "refund", "1")
+        load_settings().network_file.unlink()  # As in the new home of a wallet's owner.
+        line = organizer.market.net.network.join_line(organizer.market.coordinator.url)
+        sentinel("job", "refund", "1", "--network", line)
         assert token.balance_of(account) == FUNDS
         result = json.loads(sentinel("job", "pledge", "1", "1000", "--yes", "--json"))
         assert (result["amount"], result["state"]) == (str(pool.target), "full")

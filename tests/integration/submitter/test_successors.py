@@ -113,6 +113,7 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
     assert (spec.training.learning_rate, successor.terms.verifiers) == (0.005, (other.account,))
 
     accept_job(successor.id, [other])
+    assert "sentinel job close 2" in words(sentinel("job", "close", "1"))
     organizer.client.job(2).close()
     assert "job 2 ended" in words(sentinel(*command, code=4))
     assert (organizer.market.chain.market.job_count(), organizer.wallet()) == (2, FUNDS)

@@ -142,6 +142,7 @@ class RunDetailView:
     """The page of an open run.
 
     Attributes:
+        missing: What the pool lacks of its target, rounded up.
         terms: Pairs of a title and a value.
         threshold: The number of verifiers that must sign a round record.
         prices: It is empty if no verifier is online, or if the pool has a `problem`.
@@ -162,6 +163,7 @@ class RunDetailView:
 
     summary: RunSummary
     organizer: str
+    missing: str
     min_pledge: str
     terms: list[tuple[str, str]]
     verifiers: tuple[str, ...]
