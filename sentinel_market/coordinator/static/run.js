@@ -224,13 +224,14 @@ function modelCard({ summary, job, checkpoint }, commands) {
   const { number } = job.summary;
   const pull = `sentinel job pull ${number} run-${summary.number} --network ${commands.line}`;
   const importKey = element("code", {}, "sentinel key import backer");
+  const keyFlag = element("code", {}, "--key backer");
   const repo = summary.plan?.proposal.model_repo;
   return card(
     "The model",
     { hint: "Any backer can pull the model while the coordinator keeps it, and publish it with its receipt." },
     repo && twoLines(strong(hubLink(repo)), "The organizer has promised to publish it there. Nobody has checked that."),
     copyable(pull, "the command that downloads the model"),
-    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, " too."),
+    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, ", and add ", keyFlag, "."),
     descriptionList([
       ["Trained for", plural(summary.trained_steps, "step")],
       ["Last checkpoint", element("code", {}, checkpoint)],

@@ -472,7 +472,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     last = play_successor(market, market.records(job_id)[10], verifier)
     market.net.advance_time(MAX_CONTINUING_SECONDS)
     browser.run("waitForText", last.checkpoint, "sentinel job refund 1", "Settling", "no success", "pay is late")
-    browser.run("waitForText", "Jobs of this run", "Continued here", MARKUP, "parameters")
+    browser.run("waitForText", "Jobs of this run", "Continued here", MARKUP, "parameters", "--key backer")
     browser.run("assertHarmless")
     browser.run("checkLayout", "run-ended", 1)
     browser.run("copy", "downloads the model", f"sentinel job pull 2 run-1 --network {line}")
