@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import sys
@@ -81,8 +82,9 @@ def _frozen_survivors() -> None:
 
 
 def pytest_runtest_setup() -> None:
-    """Set the threshold again, because a command in an earlier test may have restored Python's default."""
+    """Reset the garbage collector's threshold and the log level, which an earlier test's command may have changed."""
     gc.set_threshold(GC_THRESHOLD)
+    logging.getLogger().setLevel(logging.WARNING)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

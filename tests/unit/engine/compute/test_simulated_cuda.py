@@ -19,12 +19,17 @@ from testbed.simulated_cuda.arithmetic import multiply_on_tensor_cores, tensor_c
 pytestmark = pytest.mark.slow
 
 
+def exit_at_once(code: int) -> None:
+    """Call `os._exit`, which cannot be pickled while coverage is measured."""
+    os._exit(code)
+
+
 def test_a_call_returns_its_result_or_raises_its_error() -> None:
     assert call_on_gpu(Gpu(), int, "7") == 7
     with pytest.raises(ValueError, match="seven"):
         call_on_gpu(Gpu(), int, "seven")
     with pytest.raises(RuntimeError, match="ended with 3"):
-        call_on_gpu(Gpu(), os._exit, 3)
+        call_on_gpu(Gpu(), exit_at_once, 3)
 
 
 @pytest.mark.soak
