@@ -231,7 +231,7 @@ function modelCard({ summary, job, checkpoint }, commands) {
     { hint: "Any backer can pull the model while the coordinator keeps it, and publish it with its receipt." },
     repo && twoLines(strong(hubLink(repo)), "The organizer has promised to publish it there. Nobody has checked that."),
     copyable(pull, "the command that downloads the model"),
-    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, ", and add ", keyFlag, "."),
+    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, ", and add ", keyFlag, " when you pull."),
     descriptionList([
       ["Trained for", plural(summary.trained_steps, "step")],
       ["Last checkpoint", element("code", {}, checkpoint)],

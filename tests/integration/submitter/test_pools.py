@@ -65,6 +65,12 @@ def as_backer(organizer: Submitter, name: str = "bea") -> Iterator[str]:
         yield keystore.get(name).account
 
 
+def forget_network(organizer: Submitter) -> str:
+    """Make the current home forget the organizer's network, as if it were new. Return that network's join line."""
+    load_settings().network_file.unlink()
+    return organizer.market.net.network.join_line(organizer.market.coordinator.url)
+
+
 def read_pool(organizer: Submitter, number: int = 1) -> Pool:
     return organizer.market.chain.pools.get_pool(number)
 
@@ -96,8 +102,7 @@ def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_ful
         pledged = words(sentinel("job", "pledge", "1", half, "--yes"))
         assert f"It lacks {brief_amount(pool.target - pool.target // 2, is_needed=True)}" in pledged
         assert token.balance_of(account) == FUNDS - pool.target // 2
-        load_settings().network_file.unlink()  # As in the new home of a wallet's owner.
-        line = organizer.market.net.network.join_line(organizer.market.coordinator.url)
+        line = forget_network(organizer)
         sentinel("job", "refund", "1", "--network", line)
         assert token.balance_of(account) == FUNDS
         result = json.loads(sentinel("job", "pledge", "1", "1000", "--yes", "--json"))

@@ -23,11 +23,18 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.settings import load_settings
 from testbed.jobs_on_chain import accept_job
 from testbed.market import Program
 from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
-from tests.integration.submitter.test_pools import OPEN, as_backer, fill, organizer, read_pool, words  # noqa: F401
+from tests.integration.submitter.test_pools import (  # noqa: F401
+    OPEN,
+    as_backer,
+    fill,
+    forget_network,
+    organizer,
+    read_pool,
+    words,
+)
 from tests.unit.submitter.support import write_rows
 
 # ruff: noqa: F811, T201
@@ -114,8 +121,7 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
     assert (spec.training.learning_rate, successor.terms.verifiers) == (0.005, (other.account,))
 
     accept_job(successor.id, [other])
-    load_settings().network_file.unlink()  # As in a new home.
-    line = organizer.market.net.network.join_line(organizer.market.coordinator.url)
+    line = forget_network(organizer)
     assert "sentinel job close 2" in words(sentinel("job", "close", "1", "--network", line))
     organizer.client.job(2).close()
     assert "job 2 ended" in words(sentinel(*command, code=4))
