@@ -19,7 +19,7 @@ nav:
   - Get started:
       - Quickstart: quickstart.md
       - "Tutorial: catch a cheat": catch-a-cheat.md
-      - "Tutorial: from SFT to GRPO": tutorial.md
+      - "Tutorial: measure a fine-tune": tutorial.md
   - Use the market:
       - Train on a network: network.md
       - Run a worker: earn.md
@@ -31,9 +31,8 @@ nav:
       - Train a model: train.md
       - Pretrain with a swarm: swarm.md
       - Dataset formats: data.md
-      - GRPO: grpo.md
-      - Agents and tools: agents.md
       - Evaluate and serve a model: use.md
+      - Continue with TRL: trl.md
       - Python API: python.md
   - Understand:
       - Architecture: architecture.md

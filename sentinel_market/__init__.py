@@ -1,7 +1,7 @@
 """Sentinel Market: a trainer for language models, and an open market that runs it on untrusted machines.
 
 `tune` trains a model in one call, `resume` continues one, and `generate` and `evaluate` use one. They import torch only
-when they are called, and the market only with `network=`.
+after they have checked their arguments, and the market only with `network=`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from sentinel_market.train.data.loading.sources import Data
+    from sentinel_market.train.evaluation.generation import Completion
     from sentinel_market.train.evaluation.inference import Evaluation
     from sentinel_market.train.planning.plan import TrainPlan
-    from sentinel_market.train.rewards.inputs import Completion
     from sentinel_market.train.tune import TuneResult
 
 __all__ = ["UserError", "evaluate", "generate", "resume", "tune"]
@@ -64,7 +64,7 @@ def tune(
             without a confirmation, so it needs the option `budget`. By default this process trains, for free.
         key: The name of the key that pays, if you have several.
         dry_run: Return the plan, or on a network the quote, without training or paying. Print it to read it.
-        **options: Any of the training options, such as `epochs=3` or `objective="dpo"`.
+        **options: Any of the training options, such as `epochs=3` or `lora_rank=8`.
 
     Returns:
         The folder of the result, with its losses, metrics and sample answers.
@@ -74,12 +74,20 @@ def tune(
         RecoverableError: The network does not answer. Another try may succeed, and never pays twice.
         FatalError: Training diverged, or the job ended before its last step.
     """
+    from sentinel_market.train.keywords import check_run
+
     if network or key or network == "":  # A key or an empty line must not lead to a local run unnoticed.
+        from sentinel_market.submitter.options import Options
+
+        check_run(model, options, Options)
         from sentinel_market.submitter.tune import tune_on_network
 
         return tune_on_network(
             model, data, options, network=network, key=key, out=out, merge=merge, report_to=report_to, dry_run=dry_run
         )
+    from sentinel_market.train.options import TrainOptions
+
+    check_run(model, options, TrainOptions)
     from sentinel_market.train.tune import tune_locally
 
     return tune_locally(model, data, options, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
@@ -104,7 +112,8 @@ def resume(
     Args:
         folder: The result of an earlier run, or of a job that was pulled with its optimizer state.
         best: Continue from its checkpoint with the best validation result instead of the last one.
-        out: A new or empty folder for the new result, or the one in which the same call was interrupted.
+        out: A new or empty folder for the new result, or the one in which the same call was interrupted. The
+            default is beside `folder`, so `my-model` is continued in `my-model-2`.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
         dry_run: Return the plan without training.
@@ -118,6 +127,9 @@ def resume(
         UserError: The folder is damaged, no steps remain, or an option is wrong or cannot change.
         FatalError: Training diverged.
     """
+    from sentinel_market.train.keywords import check_changes
+
+    check_changes(folder, options)
     from sentinel_market.train.tune import resume_locally
 
     return resume_locally(folder, options, best=best, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
@@ -126,37 +138,38 @@ def resume(
 def generate(folder: str | Path, prompt: str | list[dict[str, Any]], **options: Any) -> Completion:
     """Answer a prompt with a result, in the format of its training. Each call loads the model.
 
-    A model that was trained on plain text continues the prompt, and an agent plays one episode.
+    A model that was trained on plain text continues the prompt.
 
     Args:
         folder: The result of a run or a job.
         prompt: The user's message, the beginning of a text, or a list of messages with a `role` and a `content`.
             If the last message is the assistant's, the model continues it.
-        **options: Any of `max_tokens`, `temperature` and `device`, and for an agent `row`, `environment_factory` and
-            `tools`. `sentinel generate --help` describes them.
+        **options: Any of `max_tokens`, `temperature` and `device`. `sentinel generate --help` describes them.
 
     Returns:
-        The `answer`, with the model's `reasoning` and an agent's `messages`.
+        The `answer`, with the model's `reasoning`.
 
     Raises:
         UserError: The folder is no result, the prompt or an option is wrong, or the model does not fit the device.
     """
+    from sentinel_market.train.keywords import check_arguments, keyword_errors
+    from sentinel_market.train.options import GenerateOptions
+
+    check_arguments(folder, options, GenerateOptions)
     from sentinel_market.train.evaluation.inference import generate_text
-    from sentinel_market.train.keywords import keyword_errors
 
     with keyword_errors():
         return generate_text(folder, prompt, **options)
 
 
 def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
-    """Measure a model's loss, task metrics or rewards on all rows of a dataset, without training.
+    """Measure a model's loss or task metrics on all rows of a dataset, without training.
 
     Args:
         model: The name of a model on the Hugging Face Hub, a model's folder, or a result.
         data: One source, as in `tune`. If it has several splits, its validation split is read, or else its test split.
         **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`, `seed`,
-            `max_tokens`, `chat_template` and `device`, and of GRPO's `rewards`, `environment_factory`, `tools`,
-            `max_tool_calling_iterations`, `group_size` and `temperature`. `sentinel evaluate --help` describes them.
+            `max_tokens`, `chat_template` and `device`. `sentinel evaluate --help` describes them.
 
     Returns:
         The measurements, with the number of rows that each covers. Progress is printed to the standard error.
@@ -164,8 +177,11 @@ def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
     Raises:
         UserError: An option, the model or the data cannot be used.
     """
+    from sentinel_market.train.keywords import check_arguments, keyword_errors
+    from sentinel_market.train.options import EVALUATE_OPTIONS, TrainOptions
+
+    check_arguments(model, options, TrainOptions, EVALUATE_OPTIONS)
     from sentinel_market.train.evaluation.inference import evaluate_model
-    from sentinel_market.train.keywords import keyword_errors
 
     with keyword_errors():
         return evaluate_model(model, data, options)

@@ -1,6 +1,6 @@
 """The code that both the lab and the tests need. It imports neither, and is not installed with the package.
 
-- Tiny models and their data: `models`, `workloads`, `corpus`, `prompts`, `agents`, `thinking` and `tool_templates`.
+- Tiny models and their data: `models`, `workloads`, `corpus` and `thinking`.
 - Training in one process: `pipeline`, `rounds`, `honest` and `arithmetic`.
 - A real verifier with scripted workers: `scripted_job`, on the chain and the coordinator of `in_memory`.
 - Several such jobs under random attacks and failures: `simulation`, with the `toy_model`.

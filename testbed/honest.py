@@ -9,7 +9,6 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
@@ -17,7 +16,6 @@ from sentinel_market.engine.steps.step import train_pipeline_step
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from testbed.rounds import train_round
 
 
@@ -26,7 +24,6 @@ def train_on_records(
     corpus: Corpus,
     records: Sequence[RoundRecord],
     stages: Sequence[Stage],
-    make_responder: MakeResponder = EnvironmentResponder,
     *,
     start: Sequence[Checkpoint] = (),
     checks_loss: bool = True,
@@ -48,9 +45,7 @@ def train_on_records(
             ]
         if not spec.round_kind.merges_updates:
             for position, batch in enumerate(batches, plan.recorded_steps):
-                states, _ = train_pipeline_step(
-                    stages, states, batch, config=config, position=position, make_responder=make_responder
-                )
+                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position)
         elif batches:
             trained = train_round(
                 stages,
@@ -60,7 +55,6 @@ def train_on_records(
                 position=plan.recorded_steps,
                 common_rows=corpus.train if checks_loss else None,
                 start_rows=start_rows,
-                make_responder=make_responder,
             )
             states = list(trained.checkpoints)
     return states

@@ -6,7 +6,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -29,12 +29,10 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSec
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import Message, Signed
-from sentinel_market.submitter.answering import Answerer
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.cases import Case, collect_cases
 from testbed.coordinator import RunningCoordinator
 from testbed.localnet import UNIT, LocalNet, Party, TestNetwork
-from testbed.models import ANSWERING_KEY, chats, cpu_class
+from testbed.models import chats, cpu_class
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -85,7 +83,6 @@ def make_spec(
         verification=VerificationSection(audit=audit, num_audits=num_audits),
         rounds=rounds or RoundsSection(steps=2),
         compute_class=compute_class or cpu_class(),
-        answering_key=ANSWERING_KEY.address if "sampling" in training else "",
     )
     return spec.checked()
 
@@ -116,7 +113,6 @@ class Market:
         self.submitter = net.party()
         self.client = self.connect(self.submitter)
         self.programs: list[Program] = []
-        self._answering_clients: list[CoordinatorClient] = []
 
     def connect(self, party: Party, url: str | None = None) -> CoordinatorClient:
         return CoordinatorClient(url or self.coordinator.url, self.chain.domain, party.key, account=party.account)
@@ -184,27 +180,6 @@ class Market:
         party = party or self.net.party()
         self.net.admit(party)
         return self.start(party, lambda participant: verifier_service.serve(participant, open_policy(policy)), client)
-
-    def make_answerer(
-        self, job_id: str, spec: JobSpec, corpus: Corpus, make_responder: Any = EnvironmentResponder
-    ) -> Answerer:
-        """Return the submitter's side of a GRPO job, which has nothing but the answering key."""
-        key = ANSWERING_KEY
-        client = CoordinatorClient(self.coordinator.url, self.chain.domain, key, account=key.address)
-        self._answering_clients.append(client)
-        return Answerer(
-            self.chain, job_id, spec, coordinator=client, key=key, corpus=corpus, make_responder=make_responder
-        )
-
-    def start_answering(
-        self, job_id: str, spec: JobSpec, corpus: Corpus, make_responder: Any = EnvironmentResponder
-    ) -> Program:
-        def serve(participant: Participant) -> None:
-            with closing(self.make_answerer(job_id, spec, corpus, make_responder)) as answerer:
-                while not participant.stopping.is_set():
-                    answerer.serve(0.5)
-
-        return self.start(self.submitter, serve)
 
     def start(
         self, party: Party, serve: Callable[[Participant], None], client: CoordinatorClient | None = None
@@ -291,8 +266,7 @@ class Market:
         for program in self.programs:
             program.thread.join(30)
             program.participant.coordinator.close()
-        for client in (self.client, *self._answering_clients):
-            client.close()
+        self.client.close()
         self.coordinator.stop()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -25,11 +24,9 @@ from sentinel_market.engine.models.families import FAMILIES
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.models.store import store_folder
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.protocol.signing import SigningKey
 from testbed.corpus import standard_library
 from testbed.workloads import store_weights
 
-ANSWERING_KEY = SigningKey(b"a" * 32)
 _SIZES = {
     "hidden_size": 32,
     "num_hidden_layers": 4,
@@ -282,24 +279,6 @@ def with_corpus(spec: JobSpec, corpus: Corpus) -> JobSpec:
     size = len(corpus.to_bytes())
     data = DataSection(digest=corpus.digest, size=size, shards=len(corpus.shards), shard_bytes=corpus.shard_bytes)
     return replace(spec, data=data)
-
-
-def pairs() -> Corpus:
-    """Return preference pairs of 16 to 24 positions. Chosen answers have the tokens 10 to 19, and others 20 to 29."""
-    generator = random.Random(0)
-    tokens = torch.zeros((288, 24), dtype=torch.int32)
-    targets = torch.full_like(tokens, IGNORED)
-    for row in range(len(tokens)):
-        prompt, start = generator.choices(range(30, 272), k=4), 0
-        for vocabulary in (range(10, 20), range(20, 30)):
-            ids = torch.tensor(prompt + generator.choices(vocabulary, k=generator.randint(5, 9)))
-            stop = start + len(ids) - 1
-            tokens[row, start:stop] = ids[:-1]
-            targets[row, start + len(prompt) - 1 : stop] = ids[len(prompt) :]
-            if start:
-                tokens[row, start] = ~tokens[row, start]
-            start = stop
-    return Corpus(Sequences(tokens[32:], targets[32:]), Sequences(tokens[:32], targets[:32]))
 
 
 def chats() -> Corpus:

@@ -28,7 +28,6 @@ from sentinel_market.engine.values.batches import Batch, make_batch, order_rows
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import present_tensors
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.claims import StepClaim
 
 
@@ -61,22 +60,20 @@ def padding_mask(stage: StageLayout) -> Tensor:
 
 def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
     """Return the rows of the batch with this index, in a corpus without shards."""
-    return order_rows(range(index * config.rows_per_step, (index + 1) * config.rows_per_step), num_rows, config.seed)
+    return order_rows(range(index * config.batch_size, (index + 1) * config.batch_size), num_rows, config.seed)
 
 
 def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batch:
-    """Return the batch with this index in the shuffled order, for an objective that does not sample."""
+    """Return the batch with this index in the shuffled order."""
     rows = batch_rows(len(sequences), index, config)
-    return make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
+    return make_batch(sequences, rows, config.microbatch_size)
 
 
 def train_step(
     model: Stage, checkpoint: Checkpoint, batch: Batch, *, config: TrainingConfig, position: int
 ) -> tuple[Checkpoint, Update]:
     """Run one step of a model that has a single stage, and return the new checkpoint and the update."""
-    (state,), update = train_pipeline_step(
-        [model], [checkpoint], batch, config=config, position=position, make_responder=EnvironmentResponder
-    )
+    (state,), update = train_pipeline_step([model], [checkpoint], batch, config=config, position=position)
     return state, update
 
 
@@ -153,6 +150,4 @@ def apply_claims(
 
 def evaluate_loss(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> float:
     """Return only the loss of `engine.steps.step.evaluate`."""
-    loss = evaluate(stages, weights, batch, config=config).loss
-    assert loss is not None
-    return loss
+    return evaluate(stages, weights, batch, config=config).loss

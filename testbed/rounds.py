@@ -8,13 +8,11 @@ from dataclasses import dataclass, replace
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback, Update, compute_pipeline_updates, join_stage_updates
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 
 
 @dataclass(frozen=True)
@@ -43,7 +41,6 @@ def train_round(
     position: int,
     common_rows: Sequences | None,
     start_rows: int = 0,
-    make_responder: MakeResponder = EnvironmentResponder,
     after_local_step: StepCallback = lambda _: None,
 ) -> TrainedRound:
     """Compute the update of each replica in turn, merge them, and take the optimizer step.
@@ -60,9 +57,7 @@ def train_round(
     contributions: list[list[Contribution]] = [[] for _ in stages]
     joined = []
     for batch in batches:
-        updates = compute_pipeline_updates(
-            stages, weights, batch, config=config, make_responder=make_responder, after_local_step=after_local_step
-        )
+        updates = compute_pipeline_updates(stages, weights, batch, config=config, after_local_step=after_local_step)
         for own, update in zip(contributions, updates, strict=True):
             own.append(Contribution.for_batch(batch, update.gradient, config))
         joined.append(replace(join_stage_updates(updates), gradient=None))

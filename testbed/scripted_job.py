@@ -8,8 +8,6 @@
 
 With `portable_steps`, the job is mixed, and the workers of `portable_slots` take the portable class.
 
-In GRPO, `job.submitter` answers with `make_responder`. A step stops at an open question, and `train` begins it again.
-
 Steps are real, on a tiny model in this process.
 """
 
@@ -36,7 +34,6 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.inputs import read_corpus, train_batch
-from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import encode_update, save_output
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import (
@@ -48,12 +45,10 @@ from sentinel_market.engine.steps.step import (
 )
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.evidence import pull_evidence
-from sentinel_market.node.exchange import RemoteResponder
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession
@@ -62,35 +57,31 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
-    AnswerMessage,
     AuditMessage,
     DivergedMessage,
     FindingMessage,
     Message,
     QualifyingStepMessage,
-    QuestionMessage,
     ReportMessage,
     Signed,
     TensorMessage,
     UpdateMessage,
     VoteMessage,
-    encode_metrics,
     sign_message,
+    to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import State
-from sentinel_market.submitter.answering import Answerer
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
-from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
-from testbed.models import ANSWERING_KEY, chats, make_job_spec, with_corpus
+from testbed.models import chats, make_job_spec, with_corpus
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
@@ -103,7 +94,7 @@ M = TypeVar("M", bound=Message)
 StartJob = Callable[..., "ScriptedJob"]
 """The type of the fixtures `post_job` and `start_job`."""
 Lie = tuple[str, Callable[[Tensor], Tensor]]
-"""The output to falsify (`gradient`, `activation`, `input_gradient` or a field of `Completions`), and the change."""
+"""The output to falsify (`gradient`, `activation` or `input_gradient`), and the change."""
 
 ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
 PRICE = 1000
@@ -153,16 +144,6 @@ class LocalStage(Stage):
         self.num_runs += 1
         self.compute_seconds += self.seconds_per_run
         self._model.load_weights(weights)
-
-    def load_reference(self, weights: Tensor) -> None:
-        self._model.load_reference(weights)
-
-    def sample(self, *args: Any) -> tuple[Tensor, Tensor]:
-        return self._model.sample(*args)
-
-    def compute_completions(self, *args: Any, **kwargs: Any) -> Completions:
-        completions = super().compute_completions(*args, **kwargs)
-        return replace(completions, **{kind: self._falsify(kind, value) for kind, value in vars(completions).items()})
 
     def accumulated_gradient(self) -> Tensor:
         return self._model.accumulated_gradient()
@@ -338,8 +319,6 @@ class ScriptedJob:
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
         worker_reasons: The reason in each of those statuses, if any.
         portable_slots: The slots of a mixed job whose workers compute and sign in the portable class.
-        submitter: In GRPO, it answers in each poll. A test sets it to None while the submitter is away.
-        submitter_error: The error with which the submitter has stopped, if any.
     """
 
     def __init__(
@@ -359,7 +338,6 @@ class ScriptedJob:
         clears_momentum: bool = False,
         portable_steps: int = 0,
         portable_slots: Collection[int] = (),
-        make_responder: Callable[..., EnvironmentResponder] = EnvironmentResponder,
         clock: ManualClock | None = None,
         **settings: Any,
     ) -> None:
@@ -371,7 +349,6 @@ class ScriptedJob:
             spec,
             seed=seed,
             rounds=rounds,
-            answering_key=ANSWERING_KEY.address if spec.training.sampling else "",
             verification=VerificationSection(audit=audit, num_audits=num_audits, samples_per_record=samples_per_record),
             compute_class=compute_class or spec.compute_class,
             portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
@@ -412,11 +389,6 @@ class ScriptedJob:
         self._stages_by_class = self.build_stages_by_class()
         self._stages = self._stages_by_class[spec.compute_class.id]
         self._runs: dict[str, _Run] = {}
-        self.make_responder = make_responder
-        self.submitter: Answerer | None = None
-        self.submitter_error: RewardError | None = None
-        if spec.training.sampling:
-            self.restart_submitter()
 
     def _post_terms(self, terms: Terms) -> tuple[MemoryChain, str]:
         """Return a chain that has the job, and the job's id. A subclass can put several jobs on one chain."""
@@ -426,28 +398,9 @@ class ScriptedJob:
     def terms(self) -> Terms:
         return self.chain.jobs[self.id].terms
 
-    def restart_submitter(self) -> None:
-        self.submitter = Answerer(
-            self.chain,
-            self.id,
-            self.spec,
-            coordinator=MemoryCoordinator(self.storage, ANSWERING_KEY.address),
-            key=ANSWERING_KEY,
-            corpus=self.corpus,
-            make_responder=self.make_responder,
-        )
-
-    def answer(self) -> None:
-        """Let the submitter answer the open questions, unless it is away."""
-        try:
-            if self.submitter:
-                self.submitter.serve(0)
-        except RewardError as error:
-            self.submitter, self.submitter_error = None, error
-
     def open_corpus(self, fetch_blob: Callable[..., bytes | None]) -> Corpus:
         """Return the data as a participant has it, who downloads its shards with this function."""
-        if not self.corpus.shards and not self.spec.training.sampling:
+        if not self.corpus.shards:
             return self.corpus
         fetch = partial(fetch_blob, max_bytes=self.corpus.shard_bytes)
         return read_corpus(self.spec, self.corpus.to_bytes(), fetch)
@@ -551,7 +504,6 @@ class ScriptedJob:
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
             send_status(self.workers[lease], self.id, "worker", state, self.worker_reasons.get(lease, ""))
-        self.answer()
         for verifier in self.verifiers:
             if verifier.is_active:
                 verifier.poll(seconds)
@@ -585,9 +537,8 @@ class ScriptedJob:
             stage.lie = (lies or {}).get(stage.stage)
         for _ in range(steps):
             batch = train_batch(spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
-            with suppress(_OpenQuestionError):
-                _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
-                run.cursor += batch.num_steps
+            _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
+            run.cursor += batch.num_steps
         if settle:
             self.settle()
         return list(run.states)
@@ -721,10 +672,6 @@ def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
     return digest_blob(with_manifest([state.to_bytes() for state in states])[-1])
 
 
-class _OpenQuestionError(Exception):
-    pass
-
-
 @dataclass
 class _ScriptedStep:
     """One step of all stages of a replica, with the messages that `worker.run` and `worker.link` send."""
@@ -747,43 +694,24 @@ class _ScriptedStep:
             for model in reversed(stages):
                 batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
                 state = states[model.stage]
-                exchange, weights = self.replica.exchange(self.run.cursor), digest_weights(state.weights)
-                responder = RemoteResponder(
-                    self.job.id, spec, exchange, weights=weights, ask=self._ask, worker=self.replica.members[0]
-                )
-                update = compute_update(
-                    model, state.weights, batch, config=config, make_responder=responder.begin, with_secret=True
-                )
+                update = compute_update(model, state.weights, batch, config=config, with_secret=True)
                 if not spec.round_kind.merges_updates:
                     state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 outputs = update.outputs
                 if not model.is_first:
                     self._send_tensors(model, "backward", batch, outputs)
-                self.send_update(model, batch, update, responder.signature)
+                self.send_update(model, batch, update)
                 states[model.stage] = state
-        except (NonFiniteError, RewardError):
+        except NonFiniteError:
             self._send(DivergedMessage(**self._fields(model)))
 
-    def send_update(self, model: Stage, batch: Batch, update: Update, signature: str | None = None) -> None:
-        loss, metrics = encode_metrics(step_metrics(update, training_config(self.job.spec)))
+    def send_update(self, model: Stage, batch: Batch, update: Update) -> None:
+        loss = None if update.loss is None else to_micronats(update.loss)
         fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
         if update.secret:
             fields["audit_key"] = derive_audit_key(update.secret, self.job.id, fields["worker"]).address
         previous = self.run.previous[model.stage]
-        self.run.previous[model.stage] = self._send(
-            UpdateMessage(
-                **fields, previous=previous, loss=loss, metrics=metrics, scores_signature=signature, compute_ms=1
-            )
-        )
-
-    def _ask(self, question: QuestionMessage, blob: bytes) -> bytes:
-        self.job.storage.blobs[question.blob] = blob
-        self._send(question)
-        self.job.answer()
-        for answer in self.job.messages(AnswerMessage):
-            if answer.blob and (answer.exchange, answer.question) == (question.exchange, question.digest):
-                return self.job.read_blob(answer.blob)
-        raise _OpenQuestionError
+        self.run.previous[model.stage] = self._send(UpdateMessage(**fields, previous=previous, loss=loss, compute_ms=1))
 
     def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:
         for index, (microbatch, output) in enumerate(zip(batch.microbatches, outputs, strict=True)):

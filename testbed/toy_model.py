@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -25,7 +24,7 @@ class ToyModel(Stage):
 
     Each element of the bias is a sum of trained weights. The embedding, which is also the head, is random and frozen.
     So a step depends on the weights, the batch and the neighbours' tensors, and has a true gradient.
-    It knows only SFT. `tests/unit/engine/steps/test_stage.py` tests it beside `StageModel`.
+    `tests/unit/engine/steps/test_stage.py` tests it beside `StageModel`.
 
     Args:
         portable: Stands in for the portable class, by giving other bits.
@@ -76,8 +75,6 @@ class ToyModel(Stage):
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
-        if config.objective != "sft":
-            self._refuse()
         return [self._run(microbatch, num_targets) for microbatch in microbatches]
 
     def _run(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:
@@ -98,8 +95,3 @@ class ToyModel(Stage):
         if num_targets is not None:
             (losses.sum() / num_targets).backward()
         return MicrobatchOutput(losses=losses.detach(), input_gradient=inputs.grad)
-
-    def _refuse(self, *_: Any) -> NoReturn:
-        raise NotImplementedError("the toy model knows only SFT; use the real model in this test")
-
-    load_reference = sample = _refuse

@@ -18,7 +18,6 @@ from typing import Final, Literal
 from sentinel_market.engine.compute.classes import class_fields, portable_class
 from sentinel_market.engine.compute.device import BACKENDS, Devices, is_cpu
 from sentinel_market.engine.compute.fusion import Implementation
-from sentinel_market.engine.compute.graphs import GraphedStep
 from sentinel_market.engine.config.spec import ComputeClass, Precision
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.conformance import vectors
@@ -42,8 +41,6 @@ Arithmetic = Literal["fp32", "bf16", "portable"]
 
 LARGE_STEP: Final = "large step"
 """This step fills the device, so it reaches the kernels that real models use. A burn-in repeats it."""
-LONG_SAMPLING: Final = "long sampling"
-"""The same model samples a batch that is long enough to reach the kernels of a real KV cache."""
 CPU_COMPARISON: Final = "step close to the CPU's"
 """This finds a deterministic but wrong GPU. The step has GPT-2's vocabulary, which makes the head's sums long."""
 _VOCABULARY_SIZE: Final = 50_257
@@ -57,11 +54,10 @@ class Check:
     """The outcome of one computation.
 
     Attributes:
-        name: The name of a test vector, `CPU_COMPARISON`, `LONG_SAMPLING` or `LARGE_STEP`.
+        name: The name of a test vector, `CPU_COMPARISON` or `LARGE_STEP`.
         digest: The result of its first run.
         num_runs: The number of runs in all processes.
         problem: The failure, or None.
-        graphs_failed: Whether `LONG_SAMPLING` has gone on without CUDA graphs. That costs only speed.
     """
 
     arithmetic: Arithmetic
@@ -69,7 +65,6 @@ class Check:
     digest: str = ""
     num_runs: int = 0
     problem: str | None = None
-    graphs_failed: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,14 +172,12 @@ def _run_checks(
         names.append(CPU_COMPARISON)
     with ExitStack() as children:
         tested = children.enter_context(closing(_Runner(device, arithmetic, implementation)))
-        # The second process uses no CUDA graphs, and the plainest implementation of the portable class.
-        second = children.enter_context(closing(_Runner(device, arithmetic, Implementation(), uses_graphs=False)))
-        for name in (*names, LONG_SAMPLING, LARGE_STEP):
+        # The second process uses the plainest implementation of the portable class.
+        second = children.enter_context(closing(_Runner(device, arithmetic, Implementation())))
+        for name in (*names, LARGE_STEP):
             check = Check(arithmetic=arithmetic, name=name)
             try:
                 check = replace(check, digest=tested.compute(name), num_runs=1)
-                if name == LONG_SAMPLING and not is_cpu(device):
-                    check = replace(check, graphs_failed=not tested.uses_graphs())
                 if name not in known:
                     check = _repeat(check, second.compute, seconds=0.0)
                 elif check.digest != known[name]:
@@ -212,11 +205,8 @@ def _repeat(check: Check, compute: Callable[[str], str], *, seconds: float) -> C
 class _Runner:
     """A child process that computes in one arithmetic. It starts when it is needed, and again after a failure."""
 
-    def __init__(
-        self, device: str, arithmetic: Arithmetic, implementation: Implementation | None, *, uses_graphs: bool = True
-    ) -> None:
+    def __init__(self, device: str, arithmetic: Arithmetic, implementation: Implementation | None) -> None:
         self._device = device
-        self._uses_graphs = uses_graphs
         self._arithmetic = arithmetic
         self._implementation = implementation if arithmetic == "portable" else None
         self._child: ChildProcess | None = None
@@ -226,23 +216,11 @@ class _Runner:
         try:
             if self._child is None:
                 self._child = ChildProcess()
-                call_all(
-                    [self._child],
-                    _prepare,
-                    self._device,
-                    self._implementation,
-                    self._uses_graphs,
-                    timeout=COMPILE_SECONDS,
-                )
+                call_all([self._child], _prepare, self._device, self._implementation, timeout=COMPILE_SECONDS)
             return call_all([self._child], _compute, name, self._device, self._arithmetic, timeout=START_SECONDS)[0]
         except SentinelError:
             self.close()
             raise
-
-    def uses_graphs(self) -> bool:
-        """Return whether the process still uses CUDA graphs after a computation. Raises the errors of `call_all`."""
-        assert self._child is not None
-        return call_all([self._child], _uses_graphs, timeout=START_SECONDS)[0]
 
     def close(self) -> None:
         if self._child is not None:
@@ -250,23 +228,16 @@ class _Runner:
         self._child = None
 
 
-def _prepare(device: str, implementation: Implementation | None, uses_graphs: bool) -> None:
+def _prepare(device: str, implementation: Implementation | None) -> None:
     prepare_child(device)
-    GraphedStep.is_allowed = uses_graphs
     if implementation is not None:
         enter_implementation(device, implementation)
 
 
-def _uses_graphs() -> bool:
-    return GraphedStep.is_allowed
-
-
 def _compute(name: str, device: str, arithmetic: Arithmetic) -> str:
     precision: Precision = "fp32" if arithmetic == "portable" else arithmetic
-    if name in (LONG_SAMPLING, LARGE_STEP):
+    if name == LARGE_STEP:
         case, stages = _build_large_step(device, precision, portable=arithmetic == "portable")
-        if name == LONG_SAMPLING:
-            return case.sample_long_batch(stages[0], precision)
         return case.compute_digest(stages, precision)
     with vectors.temporary_store():
         if name == CPU_COMPARISON:

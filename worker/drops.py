@@ -37,17 +37,6 @@ class LeaseHistory:
     def __init__(self, participant: Participant) -> None:
         self._participant = participant
         self._losses: Counter[str] = Counter()
-        self._unscored: Counter[str] = Counter()  # The key is the submitter.
-
-    def add_unscored(self, job: Job, num_unscored: int, *, num_steps: int) -> None:
-        """Add a lease's unscored steps to its submitter's count. A lease with a scored step restarts the count."""
-        earlier = 0 if num_steps else self._unscored[job.submitter]
-        self._unscored[job.submitter] = earlier + num_unscored
-
-    def require_scoring(self, job: Job) -> None:
-        """Raise ConfigError if a job's submitter has had too many samples for free, in any of its jobs."""
-        if self._unscored[job.submitter] >= MAX_LOSSES:
-            raise ConfigError(f"its submitter has left this worker's last {MAX_LOSSES} steps unscored, and so unpaid")
 
     def explain_end(
         self, job: Job, lease: Lease, mismatch: str, *, num_steps: int = 0, was_unprofitable: bool = False
@@ -77,8 +66,6 @@ class LeaseHistory:
                 log.warning("%s", mismatch)
             if cause is Cause.QUALIFYING_STEP:
                 raise ConfigError("this worker's qualifying step was refused")
-            if cause is Cause.FALSE_QUESTION:
-                raise ConfigError("this worker's samples differ from those of the verifiers")
             if finding is not None:
                 step = "update" if job.terms.round_kind.merges_updates else f"step {finding.cursor + 1}"
                 raise ConfigError(f"this worker's {step} was refused: {finding.reason}")

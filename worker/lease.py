@@ -20,7 +20,6 @@ from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
@@ -33,7 +32,7 @@ from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
 
-AWAITS_SUBMITTER: Final = "it waits for the submitter's data or rewards"
+AWAITS_SUBMITTER: Final = "it waits for the submitter's data"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 
 
@@ -53,7 +52,6 @@ class LeaseManager:
     Attributes:
         reason: The reason for leaving, or None while the worker stays.
         num_steps: The steps that the worker had published at the last `update`.
-        num_unscored: The steps whose samples the submitter has received, but has not scored.
     """
 
     def __init__(
@@ -72,7 +70,6 @@ class LeaseManager:
         self.lease = lease
         self.reason: Exception | None = None
         self.num_steps = 0
-        self.num_unscored = 0
         self._participant = participant
         self._presence = presence
         self._availability = availability
@@ -143,8 +140,6 @@ class LeaseManager:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
         # The verifiers drop a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
-        if spec.training.sampling is not None:  # The verifiers do not count the time in which a question is open.
-            drop_seconds += spec.rounds.reply_seconds + MAX_OVERDUE_SECONDS
         if job.is_closed:  # A swarm's last record includes the round that has begun.
             is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended
             return is_round_open and self._finishes_round(replica, pay, drop_seconds)

@@ -100,7 +100,6 @@ def _download_corpus(session: JobSession) -> Corpus:
     """Return the job's tokenized data. Its shards, if it has any, are downloaded when a batch needs them."""
     spec = session.spec
     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-    # `require_valid_reference` is skipped here, because the verifiers ran it on this data before accepting the job.
     fetch_shard = partial(session.fetch_blob, max_bytes=spec.data.shard_bytes)
     corpus = read_corpus(spec, data, fetch_shard)
     require_true_lengths(spec, corpus)

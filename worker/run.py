@@ -22,14 +22,12 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, ShardError
 from sentinel_market.engine.steps.inputs import list_shards, train_batch
-from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import decode_update, encode_update, max_update_bytes
 from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.exchange import RemoteResponder, ask_submitter
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
@@ -38,24 +36,17 @@ from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
     Envelope,
-    QuestionMessage,
     Signed,
     UpdateMessage,
     encode_metric,
-    encode_metrics,
     open_envelope,
     stage_topic,
+    to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import (
-    MalformedError,
-    RecoverableError,
-    RewardError,
-)
+from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.files import disk_errors, write_atomically
-from sentinel_market.utils.mapped import Blob
-from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
@@ -115,7 +106,6 @@ class TrainingRun:
         self._step_began_at = 0.0
         # The newest update of local steps is a whole round's work, so its message outlives a restart in this file.
         self._update_file = context.session.participant.directory / self._lease.job / "messages" / "update.json"
-        self._scores_signature: str | None = None
         self._download_error: str | None = None
         self._warnings = WarningLog(log)
         self._session.follow(stage_topic(replica.run, self.model.stage))
@@ -163,7 +153,7 @@ class TrainingRun:
             stop_at: The clock's time by which the local steps should end. There is always at least one.
 
         Raises:
-            NonFiniteError, RewardError: The step has failed. See `reporting_divergence`.
+            NonFiniteError: The step has diverged. See `reporting_divergence`.
         """
         model = self.model
         model.cursor = self.cursor
@@ -191,24 +181,19 @@ class TrainingRun:
             return self._lease_manager.is_in_last_round or now + step_seconds > stop_at
 
         with link:
-            if self.config.sampling is None:
-                update = compute_update(
-                    model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
-                )
-            else:
-                update = self.retry(partial(self._sample_update, weights, batch))
+            update = compute_update(
+                model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
+            )
         return update, link.digest_step(update)
 
     @contextmanager
     def reporting_divergence(self) -> Iterator[None]:
-        """Tell the verifiers if the step gives NaN or Inf, or an answer is malformed. A record then ends the run."""
+        """Tell the verifiers if the step gives NaN or Inf. A record then ends the run."""
         try:
             yield
-        except (NonFiniteError, RewardError) as error:
+        except NonFiniteError as error:
             number = number_step(self._session.spec, self._replica.replica, self.cursor)
             log.warning("Job %d: step %d has failed: %s.", self._lease_manager.job.number, number, error)
-            if self.config.sampling is not None:  # The step's samples stay unpaid.
-                self._lease_manager.num_unscored += 1
             self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
             while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifiers need.
                 self._wait()
@@ -222,7 +207,6 @@ class TrainingRun:
         """
         seconds = self._clock.now() - self._step_began_at
         blob = encode_update(update)
-        loss, metrics = encode_metrics(step_metrics(update, self.config))
         audit_key = derive_audit_key(update.secret, self._lease.job, self._lease.id).address if update.secret else None
         message = UpdateMessage(
             **self._step_fields(),
@@ -231,9 +215,7 @@ class TrainingRun:
             claim=claim,
             blob=digest_blob(blob),
             audit_key=audit_key,
-            loss=loss,
-            metrics=metrics,
-            scores_signature=self._scores_signature,
+            loss=None if update.loss is None else to_micronats(update.loss),
             grad_norm=encode_metric(update.grad_norm),
             compute_ms=max(0, round(1000 * seconds)),
         )
@@ -286,30 +268,6 @@ class TrainingRun:
         has_delivered = self.cursor > self._first_step.cursor and session.outbox.is_sent(self._first_step)
         if not self._lease_manager.update(snapshot, session.spec, self._pay_tracker, has_delivered=has_delivered):
             raise RunEndedError
-
-    def _sample_update(self, weights: torch.Tensor, batch: Batch) -> Update:
-        """Compute a step of GRPO with the submitter's answers. Raises CoordinatorUnavailableError after a lost feed."""
-        session = self._session
-        post_and_wait = ask_submitter(session, self._wait_for_input)
-
-        def ask(question: QuestionMessage, blob: bytes) -> Blob:
-            self.require_running()  # Asking after the run's end would count the step as unscored.
-            try:
-                return post_and_wait(question, blob)
-            except RunEndedError:
-                if question.task != "reset":
-                    self._lease_manager.num_unscored += 1
-                raise
-
-        exchange = self._replica.exchange(self.cursor)
-        responder = RemoteResponder(
-            session.job_id, session.spec, exchange, weights=digest_weights(weights), ask=ask, worker=self._lease.id
-        )
-        update = compute_update(
-            self.model, weights, batch, config=self.config, make_responder=responder.begin, with_secret=True
-        )
-        self._scores_signature = responder.signature
-        return update
 
     def _require_more_work(self) -> None:
         """Like `require_running`, but also end the run of a worker that has left and has finished its last round."""

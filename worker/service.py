@@ -221,7 +221,6 @@ class Worker:
             if not self._may_claim():
                 break
             with self._search.skipping_on_error(job):
-                self._history.require_scoring(job)
                 require_working_disks(self._participant.directory)
                 self._require_disk(job, candidate.spec)
                 trainer = self._prepare_trainer(
@@ -386,8 +385,7 @@ class Worker:
             self._heartbeat.set_busy(False)
         # After a stop, the record that pays the last steps is still to come. So those steps do not count as unpaid.
         num_steps = 0 if isinstance(lease_manager.reason, StoppedError) else lease_manager.num_steps
-        was_unprofitable = isinstance(lease_manager.reason, JobNotWorthwhileError) or lease_manager.num_unscored > 0
-        self._history.add_unscored(job, lease_manager.num_unscored, num_steps=lease_manager.num_steps)
+        was_unprofitable = isinstance(lease_manager.reason, JobNotWorthwhileError)
         with suppress(RecoverableError):
             self._explain_once(job, lease, mismatch, num_steps=num_steps, was_unprofitable=was_unprofitable)
         if lease_manager.reason is not None:

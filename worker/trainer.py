@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 import torch
@@ -42,15 +41,12 @@ def require_trial_pass(model: Stage, config: TrainingConfig) -> None:
     batch = _make_random_batch(model, config, length=_TRIAL_TOKENS)
     try:
         run_passes(model, model.initial_weights(config.seed), batch, config=config)
-        if config.sampling is not None:
-            brief = replace(config.sampling, group_size=2, max_tokens=min(2, config.sampling.max_tokens))
-            model.sample([[0]], replace(config, sampling=brief), 0)
     except NonFiniteError as error:
         raise ConfigError(f"its model fails a trial pass: {error}") from None
 
 
 def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> float:
-    """Return the seconds of a usual step's passes on random tokens. Sampling and the upload are not timed.
+    """Return the seconds of a usual step's passes on random tokens. The upload is not timed.
 
     Raises:
         JobUnavailableError: This machine is too slow for the job at present.
@@ -79,7 +75,7 @@ def _make_random_batch(model: Stage, config: TrainingConfig, *, length: int, row
     generator = torch.Generator().manual_seed(0)
     length = min(length, section.seq_len)
     tokens, targets = torch.randint(section.vocab_size, (2, rows, length), generator=generator)
-    # An inverted id starts a new document. With two documents, a row is also a valid preference pair.
+    # An inverted id starts a new document. So the trial also runs the attention of packed rows.
     tokens[:, length // 2] = ~tokens[:, length // 2]
     activation, output_gradient = torch.randn((2, rows, length, section.dim), generator=generator)
     microbatch = Microbatch(
@@ -87,6 +83,5 @@ def _make_random_batch(model: Stage, config: TrainingConfig, *, length: int, row
         targets=targets,
         activation=None if model.is_first else get_codec(config, "forward").encode(activation),
         output_gradient=None if model.is_last else get_codec(config, "backward").encode(output_gradient),
-        advantages=None if config.sampling is None else torch.ones(rows),
     )
-    return Batch((microbatch,) * count, count * count_targets(targets, config.objective))
+    return Batch((microbatch,) * count, count * count_targets(targets))

@@ -1,6 +1,6 @@
 """Attacks of dishonest workers.
 
 `updates.py` falsifies published tensors, and `lazy.py` skips work. `cheat.py` applies both to an in-process pipeline,
-for benchmarks and the tests. `completions.py` falsifies GRPO's samples, and `trainers.py` cheats in a real worker.
-`swarm.py` has the cheats of a swarm, `weights.py` makes true steps cheap, and `verifiers.py` has lazy verifiers.
+for benchmarks and the tests. `trainers.py` cheats in a real worker, and `swarm.py` has the cheats of a swarm.
+`weights.py` makes true steps cheap, and `verifiers.py` has lazy verifiers.
 """

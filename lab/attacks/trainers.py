@@ -4,20 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import ClassVar, Final
 
 import torch
 from torch import Tensor
 
-from lab.attacks.completions import SAMPLING_ATTACKS
-from lab.attacks.episodes import EPISODE_ATTACKS
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.engine.values.gradient import MicrobatchOutput
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from worker.trainer import StageTrainer
 
 _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {
@@ -63,29 +57,9 @@ class _FlippedActivations(_CheatingTrainer):
         return replace(output, activation=-output.activation)
 
 
-_COMPLETION_ATTACKS: Final = {**SAMPLING_ATTACKS, **EPISODE_ATTACKS}
-
-
-class _FalseCompletions(_CheatingTrainer):
-    def compute_completions(
-        self,
-        prompts: Prompts,
-        config: TrainingConfig,
-        *,
-        make_responder: MakeResponder = EnvironmentResponder,
-        greedy: bool = False,
-    ) -> Completions:
-        assert config.sampling is not None
-        sample = partial(super().compute_completions, config=config, make_responder=make_responder, greedy=greedy)
-        if not self.is_lying:
-            return sample(prompts)
-        return _COMPLETION_ATTACKS[self.attack](sample, prompts, config.sampling, make_responder)
-
-
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
     **dict.fromkeys(_GRADIENT_ATTACKS, _FalseGradient),
     "flip-activations": _FlippedActivations,
-    **dict.fromkeys(_COMPLETION_ATTACKS, _FalseCompletions),
 }
 
 

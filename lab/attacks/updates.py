@@ -107,7 +107,7 @@ def _split_rows(batch: Batch) -> list[Microbatch]:
 
 
 def _gradient_of(microbatches: Sequence[Microbatch], context: AttackContext) -> Tensor:
-    num_targets = sum(count_targets(microbatch.targets, context.config.objective) for microbatch in microbatches)
+    num_targets = sum(count_targets(microbatch.targets) for microbatch in microbatches)
     batch = Batch(tuple(microbatches), num_targets)
     return compute_gradient(context.model, context.checkpoint.weights, batch, config=context.config)[1]
 

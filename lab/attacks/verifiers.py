@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from sentinel_market.engine.values.codecs.gradients import digest_block_sums
 from sentinel_market.network.transport.client import RequestRefusedError
@@ -38,15 +38,11 @@ class ForwardOnly(StepChecker):
 
     def replay(self, claim: SignedStepClaim, **_: Any) -> AuditResult:
         stage, step, message = self._stages[claim.stage], claim.claim, claim.signed.message
-        if step.batch.prompts:
-            stage.load_weights(step.weights)
-            stage.sample(step.batch.prompts.rows(), self._config, step.batch.prompts.index)
-        else:
-            stage.load_weights(step.weights)
-            batches = step.batch.local_steps.batches(self._config) if step.batch.local_steps else [step.batch]
-            for batch in batches:
-                for microbatch in batch.microbatches:
-                    stage.compute_outputs([replace(microbatch, output_gradient=None)], self._config, None)
+        stage.load_weights(step.weights)
+        batches = step.batch.local_steps.batches(self._config) if step.batch.local_steps else [step.batch]
+        for batch in batches:
+            for microbatch in batch.microbatches:
+                stage.compute_outputs([replace(microbatch, output_gradient=None)], self._config, None)
         if not isinstance(message, UpdateMessage) or not message.audit_key or step.update.gradient is None:
             return _UNSEEN
         key = derive_audit_key(digest_block_sums(step.update.gradient.dequantize()), message.job, message.worker)
@@ -55,17 +51,11 @@ class ForwardOnly(StepChecker):
 
 
 class PicksCheapest(StepChecker):
-    """Replays only GRPO's steps without a gradient, or a pipeline's first stage. In a swarm, it is honest."""
+    """Replays only a pipeline's first stage. In a swarm, it is honest."""
 
     def replay(self, claim: SignedStepClaim, **options: Any) -> AuditResult:
-        return super().replay(claim, **options) if self._is_cheap(claim) else _UNSEEN
-
-    def _is_cheap(self, claim: SignedStepClaim) -> bool:
-        if self._spec.is_swarm:
-            return True
-        if claim.claim.batch.prompts:
-            return cast("UpdateMessage", claim.signed.message).audit_key is None
-        return claim.stage == 0
+        is_cheap = self._spec.is_swarm or claim.stage == 0
+        return super().replay(claim, **options) if is_cheap else _UNSEEN
 
 
 def copy_messages(copier: Participant, messages: Iterable[Message]) -> None:

@@ -19,7 +19,6 @@ from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from testbed.corpus import small_llama, standard_library
 from testbed.models import load_test_model, make_job_spec
@@ -62,7 +61,9 @@ def measure_run(recipe: str, *, steps: int, learning_rate: float, portable: bool
         position = cursor * REPLICAS
         trained = train_round([model], [state], batches, config=config, position=position, common_rows=common_rows)
         [state] = trained.checkpoints
-        losses.append(step_metrics(trained.updates[0], config)["loss"])
+        loss = trained.updates[0].loss
+        assert loss is not None
+        losses.append(loss)
         counts.append(measure_gradient_rows([model], [state.weights], corpus.train, config=config))
     attacks = describe_attacks(model, state.weights, corpus.train, config=config, start_rows=counts[0])
     honest = min(counts) / counts[0]

@@ -1,4 +1,4 @@
-"""Audit about 2,000 honest steps in other processes, while the load and the free memory change. All must be equal.
+"""Audit about 1,600 honest steps in other processes, while the load and the free memory change. All must be equal.
 
 The worker and the verifier are separate interpreters, each with its own job processes. The verifier audits the steps of
 a run in a random order, and restarts its job process halfway.
@@ -25,20 +25,17 @@ import torch
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
+from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from testbed.corpus import standard_library
 from testbed.pipeline import apply_claims, compute_claims
-from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 from testbed.workloads import commands_workload, tiny_base
 
 FAMILIES: Final = ("llama", "gemma3_text", "gpt2")
@@ -50,7 +47,6 @@ _REAL_RUNS: Final[tuple[tuple[Precision, int, int], ...]] = (
     ("bf16", 2, 2),
 )
 _SEQ_LEN: Final = 64  # With 8 such sequences, the tensors of a tiny model are large enough for two threads.
-_PROMPT_TOKENS: Final = 8
 _MAX_TAKEN_BYTES: Final = 4 << 30
 
 
@@ -79,20 +75,9 @@ def _make_run(
     return Run(f"{label}, {training.precision}, threads={threads}", spec, corpus)
 
 
-def _as_pairs(sequences: Sequences) -> Sequences:
-    """Turn the two halves of each row into the chosen and the rejected answer to one prompt."""
-    tokens, targets = sequences.tokens.clone(), sequences.targets.clone()
-    half = _SEQ_LEN // 2
-    tokens[:, half : half + _PROMPT_TOKENS] = tokens[:, :_PROMPT_TOKENS]
-    tokens[:, half] = ~tokens[:, half]
-    targets[:, :_PROMPT_TOKENS] = targets[:, half : half + _PROMPT_TOKENS] = IGNORED
-    return Sequences(tokens, targets)
-
-
 def tiny_runs(steps: int) -> Iterator[Run]:
-    """Yield LoRA, DPO and full training in a pipeline, for each family, precision and number of threads."""
+    """Yield LoRA, and full training in a pipeline, for each family, precision and number of threads."""
     text = standard_library().corpus(_SEQ_LEN)
-    pairs = Corpus(_as_pairs(text.train), _as_pairs(text.validation))
     for family in FAMILIES:
         lora = replace(tiny_base(family, "lora"), seq_len=_SEQ_LEN)
         full = replace(tiny_base(family, "full"), seq_len=_SEQ_LEN)
@@ -100,24 +85,7 @@ def tiny_runs(steps: int) -> Iterator[Run]:
             # Without quantization, the digest covers every bit of the gradient.
             training = TrainingSection(steps=steps, batch_size=9, bits=32, precision=precision, learning_rate=3e-3)
             yield _make_run(f"{family}, LoRA", lora, text, training, threads=threads)
-            yield _make_run(f"{family}, DPO", lora, pairs, replace(training, objective="dpo", bits=4), threads=threads)
             yield _make_run(f"{family}, full in 3 stages", full, text, training, threads=threads, stages=3)
-
-
-def grpo_runs(steps: int) -> Iterator[Run]:
-    """Yield GRPO in each precision. The rate is low, so that the rewards of a group keep differing."""
-    model = replace(tiny_base("llama", "lora"), seq_len=16)
-    corpus = digits_corpus(model.vocab_size)
-    for precision in DTYPES:
-        training = TrainingSection(
-            steps=steps,
-            objective="grpo",
-            sampling=DIGITS_SAMPLING,
-            bits=32,
-            precision=precision,
-            learning_rate=1e-4,
-        )
-        yield _make_run("llama, GRPO", model, corpus, training, threads=1)
 
 
 def real_runs() -> Iterator[Run]:
@@ -135,19 +103,8 @@ def train(run: Run) -> list[tuple[int, StepClaim]]:
     with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
         checkpoints = [Checkpoint.initial(stage, spec.seed) for stage in process.stages]
         for cursor in range(spec.training.steps):
-            batch, weights = train_batch(spec, run.corpus, 0, cursor), checkpoints[0].weights
-            if config.sampling is None:
-                step = compute_claims(process.stages, checkpoints, batch, config=config)
-            else:
-                step = [
-                    StepClaim(
-                        weights,
-                        batch,
-                        compute_update(
-                            process.stages[0], weights, batch, config=config, make_responder=EnvironmentResponder
-                        ),
-                    )
-                ]
+            batch = train_batch(spec, run.corpus, 0, cursor)
+            step = compute_claims(process.stages, checkpoints, batch, config=config)
             checkpoints = apply_claims(process.stages, checkpoints, step, config=config)
             claims += enumerate(step)
     return claims
@@ -189,14 +146,14 @@ def main() -> None:
     """Print one line for each run. The exit code is 1 if any audit has failed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=33, help="the steps of each run of a tiny model")
-    parser.add_argument("--only", choices=("tiny", "grpo", "real"), help="only tiny models, GRPO on one, or SmolLM2")
+    parser.add_argument("--only", choices=("tiny", "real"), help="only tiny models, or only SmolLM2")
     arguments = parser.parse_args()
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Two threads must not spin on a busy machine.
     torch.set_num_threads(1)
     context = multiprocessing.get_context("spawn")
     for disturbance in (occupy_core, occupy_memory):
         context.Process(target=disturbance, daemon=True).start()
-    kinds = {"tiny": tiny_runs(arguments.steps), "grpo": grpo_runs(arguments.steps), "real": real_runs()}
+    kinds = {"tiny": tiny_runs(arguments.steps), "real": real_runs()}
     runs = [run for name, kind in kinds.items() if arguments.only in (None, name) for run in kind]
 
     audits: Counter[str] = Counter()

@@ -5,7 +5,7 @@ verifier, as the control, and the five lazy ones. After each record, the benchma
 job's page and `/metrics`. A delay counts the records after the one by which the first missing proof was to be sent:
 its own record, or in a swarm the fourth after the record that has closed the sample.
 
-With one stage and no GRPO, all steps cost the same. The verifier that picks the cheapest is then honest.
+With one stage, all steps cost the same. The verifier that picks the cheapest is then honest.
 A swarm's samples are secret, so no count of proofs could show a verifier that prefers short updates.
 """
 
@@ -40,7 +40,6 @@ from sentinel_market.utils.text import short_address
 from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
-from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 from testbed.scripted_job import ROUNDS, M, ScriptedJob, Verifier
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
@@ -60,14 +59,6 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
     "single": {"num_audits": 25, "rounds": replace(ROUNDS, steps=8)},
     "pipeline": {"num_audits": 25, "stages": 2},
     "swarm": {"samples_per_record": 4, "replicas": 4, "local_steps": 2},
-    "grpo": {
-        "num_audits": 25,
-        "corpus": digits_corpus(),
-        "objective": "grpo",
-        "sampling": replace(DIGITS_SAMPLING, max_tokens=2),
-        "batch_size": 4,
-        "microbatch_size": 4,
-    },
 }
 
 
@@ -82,8 +73,6 @@ class JobOnMarket(ScriptedJob):
         self.id = market.post(self.spec, list(parties.values()), corpus=self.corpus)
         self.members = {name: self._join(party) for name, party in parties.items()}
         self._copied_until = 0
-        if self.submitter is not None:
-            self.submitter = market.make_answerer(self.id, self.spec, self.corpus)
 
     def start(self) -> JobOnMarket:
         voters = [IdleJobVoter(self.members[name], self.id, self.spec) for name in CHECKERS]

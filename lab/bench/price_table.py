@@ -31,7 +31,6 @@ from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import Estimate, estimate_job, estimate_rent
 from testbed.machines import MACHINES, market_of
-from testbed.shapes import QWEN3_SIZES, grpo_request
 
 NUM_TOKENS: Final = 10_000_000
 SEQ_LEN: Final = 2048
@@ -142,9 +141,8 @@ def _describe_prices(request: JobRequest) -> list[str]:
     card = MACHINES["24gb"]
     mixed = replace(request, market=market_of(card, verifier=card))  # They share only the portable class.
     audited = replace(mixed, options=replace(mixed.options, audit="all"))
-    name = f"{request.model.name}, {request.options.objective}"
     rent = estimate_rent(request)
-    return [name, str(rent), *(_quote(variant, rent) for variant in (mixed, audited, request))]
+    return [request.model.name, str(rent), *(_quote(variant, rent) for variant in (mixed, audited, request))]
 
 
 def main() -> None:
@@ -154,10 +152,9 @@ def main() -> None:
     if parser.parse_args().count:
         _print_counts()
         return
-    print(f"SFT: LoRA on {NUM_TOKENS:,} tokens. GRPO: 100 steps of 32 prompts x 8 x 1,024 tokens.\n")
+    print(f"LoRA on {NUM_TOKENS:,} tokens.\n")
     requests = [make_job_request(name, quantization=quantization) for name, quantization in ROWS]
-    requests += [grpo_request(name, compute_class=None) for name in QWEN3_SIZES]
-    columns = ("job", "one rented card", "network", "with --audit all", "verifier with the same card model")
+    columns = ("model", "one rented card", "network", "with --audit all", "verifier with the same card model")
     print_table(columns, list(map(_describe_prices, requests)))
 
 

@@ -23,7 +23,7 @@ from sentinel_market.engine.compute.fusion import Implementation, use_implementa
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.conformance.vectors import StepCase, temporary_store
 from sentinel_market.engine.layers.base_weights import layers
-from sentinel_market.engine.steps.objectives import losses
+from sentinel_market.engine.steps import loss
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory
 from sentinel_market.protocol.job import JobSpec
@@ -49,7 +49,7 @@ def time_python(spec: JobSpec) -> float:
         patch.object(attention, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
         patch.object(attention, "MAX_TOKENS", products.MAX_TOKENS // _SHRINKAGE),
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
-        patch.object(losses, "MAX_LOGITS", chunks.MAX_LOGITS // _SHRINKAGE**2),
+        patch.object(loss, "MAX_LOGITS", chunks.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
         patch("sentinel_market.engine.layers.layer_runner.release_free_memory"),  # A GPU's layers skip it.
     ):

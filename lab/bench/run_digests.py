@@ -1,4 +1,4 @@
-"""Print the digests of whole SFT, DPO and GRPO runs of a tiny model, to compare two commits on one machine.
+"""Print the digests of whole SFT and pretraining runs of tiny models, to compare two commits on one machine.
 
 A digest covers the last checkpoint with its moments. That of a local run also covers each loss and gradient norm.
 The control is a run with a slightly higher learning rate, whose digest must differ from the first.
@@ -9,6 +9,7 @@ For the worst-rounding simulated card, start this with `python -m testbed.simula
 from __future__ import annotations
 
 import argparse
+import csv
 import io
 import os
 import tempfile
@@ -19,42 +20,40 @@ from typing import Any, Final
 import sentinel_market
 from sentinel_market.engine.compute.classes import apply_settings
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
 from testbed.honest import build_stages
 from testbed.localnet import run_localnet
 from testbed.market import Market, make_spec, run_market
 from testbed.models import load_test_model, write_model
 
-
-def _count_letters(completions: list[Any], **_: Any) -> list[int]:
-    """Return rewards that vary among the completions of a random model."""
-    return [sum(map(str.isalpha, str(completion))) for completion in completions]
-
-
 _OPTIONS: Final = {"steps": 4, "batch_size": 4, "microbatch_size": 2, "learning_rate": 0.003, "max_tokens": 1}
 _RUNS: Final[dict[str, dict[str, Any]]] = {
     "sft": {},
     "control": {"learning_rate": 0.00300001},
-    "dpo": {"objective": "dpo"},
-    "dpo-from-adapter": {"objective": "dpo", "adapter": "sft", "bits": 32},
+    "sft-from-adapter": {"adapter": "sft", "bits": 32},
     "sft-all-weights": {"method": "full", "bits": 4, "weight_decay": 0.1},
     "sft-two-stages": {"stages": 2, "bits": 2, "max_grad_norm": 0.01},
-    "grpo": {"objective": "grpo", "rewards": [_count_letters], "group_size": 2, "max_tokens": 4},
+    "pretraining": {"seq_len": 32},
+    "pretraining-swarm": {"seq_len": 32, "replicas": 2, "local_steps": 2},
 }
 _LIVE_JOBS: Final = {"live-two-stages": (2, 1), "live-swarm": (1, 2)}
 """The stages and the replicas of each job."""
 
 
 def _train(name: str, options: dict[str, Any]) -> str:
-    """Train the model `base` in the current folder, and return the run's digest."""
-    if options.get("objective") == "dpo":
-        rows = [{"prompt": f"{number}+1?", "chosen": str(number + 1), "rejected": "No."} for number in range(24)]
+    """Fine-tune the model `base` in the current folder, or pretrain a tiny model. Return the run's digest."""
+    if name.startswith("pretraining"):
+        model = tiny_model()
+        rows = [{"text": f"{number} and one more are {number + 1}."} for number in range(96)]
     else:
+        model = Path("base")
         rows = [{"prompt": f"{number}+1?", "completion": str(number + 1)} for number in range(24)]
     with redirect_stdout(io.StringIO()):
-        result = sentinel_market.tune("base", rows, out=name, **options)
-    (curves,) = result.folder.glob("*.csv")
-    return digest_blob(result.record.checkpoint.encode(), curves.read_bytes())
+        result = sentinel_market.tune(model, rows, out=name, **options)
+    with (result.folder / "loss.csv").open() as curves:
+        steps = [(row["train/loss"], row["train/grad_norm"]) for row in csv.DictReader(curves)]
+    return digest_blob(result.record.checkpoint.encode(), repr(steps).encode())
 
 
 def _train_live(market: Market, *, stages: int, replicas: int) -> str:

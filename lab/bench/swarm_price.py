@@ -17,8 +17,7 @@ from typing import Any, Final
 
 from lab.bench.price_table import llama_config, make_job_request
 from lab.harness.tables import print_table
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, shard_rows
+from sentinel_market.engine.config.spec import DataSection, ModelSection, shard_rows
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.node.estimates.machines import memory_plans
@@ -169,19 +168,6 @@ def with_cpu_verifiers(request: JobRequest) -> JobRequest:
         verifiers.append(listing.model_copy(update={"machine": machine}))
     online = (*verifiers, *request.market.list_online("worker"))
     return replace(request, market=replace(request.market, online=online))
-
-
-def make_grpo_request(replicas: int = 16, **options: Any) -> JobRequest:
-    """Return the request for 500 rounds of GRPO with LoRA on 1.1B. A step takes 47 s, or 60 s without graphs."""
-    settings: dict[str, Any] = {"steps": 500 * replicas, "batch_size": 256, **options}
-    request = make_scaling_request(replicas, [1.0] * replicas, objective="grpo", rewards=("exact",), **settings)
-    model = ModelSection(name="1.1B", seq_len=SEQ_LEN, digest="0" * 64, base_bits=16)
-    return replace(
-        request,
-        model=with_architecture(model, CONFIGS["1.1B"]),
-        data=replace(request.data, shards=0, shard_bytes=0),
-        sampling=SamplingSection(max_tokens=712, stop_tokens=(2,), rewards=(Reward(kind="exact"),)),
-    )
 
 
 def make_lora_request(replicas: int, tokens: float) -> JobRequest:

@@ -23,8 +23,7 @@ def worker() -> None:
 @click.option(
     "--attack",
     required=True,
-    help="nudge-gradient (by 1 %), flip-gradient, zero-gradient, or flip-activations (not in the last stage). "
-    "In GRPO also plant-phrase, other-seed, end-early, best-of-two, or false-reward.",
+    help="nudge-gradient (by 1 %), flip-gradient, zero-gradient, or flip-activations (not in the last stage).",
 )
 @click.option("--from-step", type=click.IntRange(1), default=2, show_default=True, help="The first false step.")
 @shared_options

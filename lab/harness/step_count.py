@@ -177,7 +177,7 @@ def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float
 
 def time_kernel(launch: Launch) -> float:
     """Return the seconds of a kernel or a copy on an RTX 4090."""
-    name, inputs, outputs, _ = launch
+    name, inputs, outputs = launch
     read, written = (sum(operand.nbytes for operand in operands) for operands in (inputs, outputs))
     if name.startswith(("to_device", "to_host")):
         return written / _HOST_BANDWIDTH

@@ -92,8 +92,6 @@ def _format_checks(report: DeviceReport) -> list[tuple[str, ...]]:
             continue
         status = "FAIL" if check.problem else "ok"
         result = check.problem or f"{check.num_runs:,} equal runs"
-        if check.graphs_failed:
-            result += ", but CUDA graphs failed"
         name = "portable" if check.arithmetic == "portable" else f"native, {check.arithmetic}"
         rows.append((status, name, check.name, check.digest[:_SHOWN_DIGITS], result))
     if num_known:

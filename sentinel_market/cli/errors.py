@@ -44,7 +44,7 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
     try:  # `root.main` is overridden to call this function, so call the base class's method.
         result = click.Group.main(root, args=args, prog_name=prog_name or root.name, standalone_mode=False)
     except (Exception, KeyboardInterrupt) as caught:  # noqa: BLE001 - Here it becomes a message.
-        error = _reword(caught)
+        error = _reword(caught, args)
         report = _describe_error(error)
         if _is_debugging():
             traceback.print_exc()
@@ -62,19 +62,22 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
     sys.exit(result if isinstance(result, int) else 0)
 
 
-def _reword(error: BaseException) -> BaseException:
-    """Return an error of click with a plainer message and a way out, and any other error as it is."""
-    if isinstance(error, click.BadParameter):
-        error.message = error.message.replace("a valid integer range", "a whole number")  # type: ignore[misc]
-    if isinstance(error, (click.NoSuchOption, click.NoSuchCommand)) and error.ctx:
-        from sentinel_market.cli.suggestions import suggest_command, suggest_option
+def _reword(error: BaseException, args: Sequence[str]) -> BaseException:
+    """Return an error of click with a way out and with the line's other mistakes, and any other error as it is."""
+    if not isinstance(error, (click.NoSuchCommand, click.NoSuchOption, click.BadParameter)) or error.ctx is None:
+        return error
+    from sentinel_market.cli.suggestions import list_mistakes, suggest_command, suggest_option
+    from sentinel_market.engine.config.fields import format_problems
 
-        if isinstance(error, click.NoSuchOption):
-            way_out = suggest_option(error.option_name, error.ctx)
-        else:
-            way_out = suggest_command(error.command_name, error.ctx)
-        return click.UsageError(f"{error.message} {way_out}", error.ctx)
-    return error
+    context = error.ctx
+    mistakes = [] if isinstance(context.command, click.Group) else list_mistakes(args, context)
+    if isinstance(error, click.NoSuchCommand):
+        mistakes = [f"{error.message} {suggest_command(error.command_name, context)}"]
+    elif isinstance(error, click.NoSuchOption):
+        mistakes = mistakes or [f"{error.message} {suggest_option(error.option_name, context)}"]
+    elif error.format_message() not in mistakes:  # The mistake is in an argument.
+        mistakes.insert(0, error.format_message())
+    return click.UsageError(format_problems(mistakes).replace("a valid integer range", "a whole number"), context)
 
 
 def _describe_error(error: BaseException) -> dict[str, Any]:

@@ -34,7 +34,7 @@ from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.backing import close_if_stalled
 from sentinel_market.submitter.books import acceptance_fees, describe_pool, describe_refund, read_books
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import RecoverableError, SentinelError
+from sentinel_market.utils.errors import ConfigError, RecoverableError, SentinelError, SpecError
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option(
@@ -83,11 +83,11 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
 def show(context: CommandContext, number: int) -> None:
     """Show a job's state, verdict, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
-    spec = _read_spec(context, job)
+    spec, problem = _read_spec(context, job)
     state = _read_state(context, job)
     compute_class = None if spec is None else spec.compute_class
     terms = job.terms
-    classes = "unknown, because the job file is not available" if spec is None else spec.describe_classes()
+    classes = f"unknown, because {problem}" if spec is None else spec.describe_classes()
     books = read_books(job, context.reader.deployment.coordinator_fee_bps)
     shown = _read_verdict(context, job)
     if shown and shown.verdict.distrusts_model:
@@ -137,24 +137,10 @@ def show(context: CommandContext, number: int) -> None:
 @_key
 @click.option("--once", is_flag=True, help="Print the current progress and exit.")
 @_network
-@click.option("--answer-from", type=PATH, metavar="FOLDER", help="A GRPO job's answering folder, which replaces --key.")
-@click.option("--reward", "rewards", multiple=True, metavar="FILE.py:FUNCTION", help="New place of each Python reward.")
-@click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="New place of the environment.")
-@click.option("--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="New place of each tool.")
-def watch(
-    context: CommandContext,
-    *,
-    number: int,
-    key: str,
-    once: bool,
-    network: str | None,
-    answer_from: Path | None,
-    **code: Any,
-) -> None:
+def watch(context: CommandContext, *, number: int, key: str, once: bool, network: str | None) -> None:
     """Follow a job's progress and audits until it is settled, and then reclaim the unspent budget.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
-    For a GRPO job, this also runs the rewards and tools, without which the job waits.
     """
     if network is not None:
         use_join_line(context, network)
@@ -162,16 +148,11 @@ def watch(
     number = find_newest_job(context, number, trained=False)
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal
-    from sentinel_market.submitter.client import Client
     from sentinel_market.train.terminal import ProgressPrinter
 
     previous = None
-    if answer_from:
-        client = Client(key, context.settings, answer_from=answer_from)
-    else:
-        client = unlocked_client(context, key)
-    with client, ProgressPrinter(open_terminal(context)) as printer:
-        for progress in client.job(number).follow(**code):
+    with unlocked_client(context, key) as client, ProgressPrinter(open_terminal(context)) as printer:
+        for progress in client.job(number).follow():
             if not context.as_json:
                 printer.show(progress)
             elif progress != previous:
@@ -194,7 +175,7 @@ def watch(
 
 @subcommand(job_group, "pull", example="sentinel job pull 1 my-model")
 @_job_number
-@click.argument("folder", type=PATH)
+@click.argument("folder", type=PATH, required=False)
 @_key
 @click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter.")
 @click.option("--optimizer", is_flag=True, help="Also download the optimizer state, or add it to an earlier result.")
@@ -212,21 +193,27 @@ def watch(
     help="The chat_template.jinja of its result, if the job was posted from another machine.",
 )
 @_network
-def pull(context: CommandContext, *, number: int, folder: Path, key: str, network: str | None, **options: Any) -> None:
+def pull(
+    context: CommandContext, *, number: int, folder: Path | None, key: str, network: str | None, **options: Any
+) -> None:
     """Download a job's latest model to a new directory, and verify it against the chain.
 
-    If it is interrupted, the same command resumes the download. Without --record, a pool's job stands for its newest
-    successor.
+    FOLDER is by default the one for which this machine has posted the job. If the download is interrupted, the same
+    command resumes it. Without --record, a pool's job stands for its newest successor.
     """
     if network is not None:
         use_join_line(context, network)
-    get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
+    job = get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal, result_json
     from sentinel_market.submitter.pull import describe_optimizer_state
     from sentinel_market.submitter.receipt import read_receipt
+    from sentinel_market.submitter.store import JobStore
     from sentinel_market.train.tune import TuneResult
 
+    folder = folder or JobStore(context.settings.data_dir).read_folder(job.id)
+    if folder is None:
+        raise ConfigError(f"this machine knows no folder for job {number}; run `sentinel job pull {number} FOLDER`")
     receipt = read_receipt(folder)
     adds_to_own_result = receipt is not None and receipt.job_number == number
     if options["record"] is None and not adds_to_own_result:
@@ -291,21 +278,24 @@ def _read_state(context: CommandContext, job: Job) -> str:
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = find_progress_time(context.reader.market.list_record_times(job))
-    spec = _read_spec(context, job)
+    spec, _ = _read_spec(context, job)
     halt = BlockClock(context.network).measure_halt(job.time)
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=context.network.contact_seconds)
     return "stalled" if stalled else get_job_state(job)
 
 
-def _read_spec(context: CommandContext, job: Job) -> JobSpec | None:
-    """Return the job file, or None if the coordinator cannot give a valid one."""
+def _read_spec(context: CommandContext, job: Job) -> tuple[JobSpec | None, str]:
+    """Return the job file, or None if the coordinator cannot give a valid one, and the reason for None."""
     from sentinel_market.network.connect import connect_coordinator
 
+    unavailable = "the job file is not available"
     try:
         with connect_coordinator(context.reader) as coordinator:
-            return coordinator.get_job_file(job)
+            return coordinator.get_job_file(job), unavailable
+    except SpecError as error:
+        return None, str(error)
     except SentinelError:
-        return None
+        return None, unavailable
 
 
 def _read_verdict(context: CommandContext, job: Job) -> ShownVerdict | None:

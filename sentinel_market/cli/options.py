@@ -10,16 +10,23 @@ from typing import Any, Final
 
 import click
 
-from sentinel_market.engine.config.fields import COMMON, DATA, Option, get_options, read_config, validate_values
+from sentinel_market.engine.config.fields import (
+    COMMON,
+    DATA,
+    Option,
+    Problems,
+    get_options,
+    read_config,
+    validate_values,
+)
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
-from sentinel_market.utils.errors import ConfigError
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
 _MAIN_FLAGS: Final = """
---objective --epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network --local
+--epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network --local
 --stages --replicas --audit
---map --validation --seq-len --method --quantization --lora-rank --reward --device --budget --data --best
-""".split()  # noqa: SIM905 (a list would take 26 lines)
+--map --validation --seq-len --method --quantization --lora-rank --device --budget --data --best
+""".split()  # noqa: SIM905 (a list would take 24 lines)
 """The flags that `--help` lists. Only `job continue` has the last two."""
 
 
@@ -128,14 +135,24 @@ class ContinueCommand(TrainCommand):
     is_continuation = True
 
 
-def collect_values(flags: Mapping[str, Any], config: Path | None, options_class: type[TrainOptions]) -> dict[str, Any]:
-    """Return the options that the user has given. A flag overrides the file of `--config`. Raises ConfigError."""
-    for name, value in flags.items():
-        if value is not None and name not in get_options(options_class):
-            raise ConfigError(f"{name} is not an option of this run, which is local; remove it, or use --network LINE")
+def collect_values(flags: Mapping[str, Any], config: Path | None, options_class: type) -> dict[str, Any]:
+    """Return the options that the user has given. A flag overrides the file of `--config`.
+
+    Raises:
+        ConfigError: Some flags or keys of the file are wrong. The message names all of them.
+    """
     typed = {name: value for name, value in flags.items() if value is not None}
-    given = validate_values(options_class, typed)
-    from_file = read_config(config, options_class) if config else {}
+    problems = Problems()
+    for name in sorted(typed.keys() - get_options(options_class).keys()):
+        del typed[name]
+        problems.sentences.append(
+            f"{name} is not an option of this run, which is local; remove it, or use --network LINE"
+        )
+    with problems.collect():
+        given = validate_values(options_class, typed)
+    with problems.collect():
+        from_file = read_config(config, options_class) if config else {}
+    problems.raise_if_any()
     if given.keys() & LENGTH_OPTIONS:  # For example, --steps also overrides `epochs` in the file.
         for name in LENGTH_OPTIONS:
             from_file.pop(name, None)

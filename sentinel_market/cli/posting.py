@@ -13,14 +13,16 @@ from sentinel_market.cli.prompts import confirm, ensure_identity
 from sentinel_market.cli.run_flags import RunFlags
 from sentinel_market.cli.tuning import open_terminal, plan_json, result_json
 from sentinel_market.engine.config.fields import get_options
+from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
+from sentinel_market.submitter.store import JobStore
 from sentinel_market.submitter.successor import OTHER_MONEY
 from sentinel_market.submitter.tune import post_and_follow, train_on_network
-from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
+from sentinel_market.train.output.folder import find_first_folder, find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, lacks_optimizer_state, require_outputs
 from sentinel_market.utils.errors import ConfigError
@@ -74,7 +76,9 @@ def continue_pool(
     with unlocked_client(context, run.key) as client:
         pool = client.pool(number)
         plan = pool.plan_successor(after=after, best=best, approval=approval, **given)
-        folder = expand_path(run.out) if run.out else find_unused_folder(Path(plan.spec.name))
+        first_folder = JobStore(context.settings.data_dir).read_folder(get_job(client.chain, after).id)
+        default = find_first_folder(first_folder) if first_folder else Path(plan.spec.name)
+        folder = expand_path(run.out) if run.out else find_unused_folder(default)
         require_empty_folder(folder)
         terminal.print_paragraph(f"{plan} The result goes to {folder}")
         if run.plan_only or not (run.yes or plan.posted or confirm("Start?", otherwise="nothing was started")):

@@ -7,23 +7,22 @@ import re
 import shlex
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import (
-    PATH,
-    CommandContext,
-    base_option,
-    command,
-    device_option,
-    subcommand,
-)
+from sentinel_market.cli.common import PATH, CommandContext, base_option, command, subcommand
 from sentinel_market.cli.options import OptionFlag, collect_values
 from sentinel_market.engine.config.fields import get_options
-from sentinel_market.train.options import EVALUATE_OPTIONS, TrainOptions
+from sentinel_market.train.options import EVALUATE_OPTIONS, GenerateOptions, TrainOptions
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
+
+if TYPE_CHECKING:
+    from sentinel_market.train.output.record import WeightType
+
+if TYPE_CHECKING:
+    from sentinel_market.train.output.record import WeightType
 
 CHECK_FAILED = 6
 """The exit code of `model verify` for a folder that fails a check."""
@@ -35,13 +34,6 @@ _folder = click.argument("folder", type=PATH)
 @click.group()
 def model() -> None:
     """Verify, merge, export or upload a trained model, or add a base model."""
-
-
-def _parse_row(text: str) -> dict[str, Any]:
-    try:
-        return {**json.loads(text)}
-    except (ValueError, TypeError):
-        raise click.BadParameter(f"""{text!r:.80} is not a JSON object; write it like '{{"secret": 7}}'""") from None
 
 
 def _parse_prompt(text: str) -> str | list[dict[str, Any]]:
@@ -62,38 +54,28 @@ def _parse_prompt(text: str) -> str | list[dict[str, Any]]:
 @command("generate", example='sentinel generate my-model "How much stake do I have?"')
 @_folder
 @click.argument("prompt")
-@click.option(
-    "--max-tokens",
-    type=click.IntRange(1),
-    help="Maximum number of tokens to generate. Default: 200, or for an agent as in training.",
-)
-@click.option(
-    "--temperature",
-    type=click.FloatRange(0, 10),
-    help="Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.",
-)
-@click.option("--row", type=_parse_row, default="{}", metavar="JSON", help="Columns for the environment's reset.")
-@click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="An agent's environment.")
-@click.option("--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="An agent's tool; repeatable.")
-@device_option
 def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -> None:
     """Generate text with a trained model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
     PROMPT may be a JSON list of messages, each with a role and a content.
-    An agent plays one episode. A result holds no code, so name the environment and the tools again.
     """
+    values = collect_values(flags, None, GenerateOptions)
+    parsed_prompt = _parse_prompt(prompt)
     from sentinel_market.train.evaluation.inference import generate_text
 
-    result = generate_text(folder, _parse_prompt(prompt), **flags)
+    result = generate_text(folder, parsed_prompt, **values)
     if result.reasoning:
         context.print_note(click.style(f"Reasoning: {_printable(result.reasoning)}\n", dim=True))
     if not result.answer and not result.finished:
         context.print_note("The model has not answered within the token limit; raise --max-tokens.")
     context.print_result(
-        {"prompt": prompt, "reasoning": result.reasoning, "answer": result.answer, "messages": result.messages},
+        {"prompt": prompt, "reasoning": result.reasoning, "answer": result.answer},
         _printable(result.transcript or result.answer),
     )
+
+
+generate.params += [OptionFlag(option) for option in get_options(GenerateOptions).values()]
 
 
 @command("evaluate", example="sentinel evaluate my-model test.jsonl --metric exact")
@@ -104,13 +86,11 @@ def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> No
 
     MODEL is a result, a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub
     dataset. If it has several splits, its validation split is read, or else its test split.
-
-    With --reward or --environment, and for a result of GRPO without --tokens, rewards are measured instead of the loss.
-    Preference pairs get DPO's loss and rewards.
     """
+    values = collect_values(flags, None, TrainOptions)
     from sentinel_market.train.evaluation.inference import evaluate_model
 
-    result = evaluate_model(model, data, collect_values(flags, None, TrainOptions))
+    result = evaluate_model(model, data, values)
     context.print_result(vars(result), str(result))
 
 
@@ -147,15 +127,23 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
 @subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")
 @_folder
 @click.argument("out", type=PATH)
+@click.option(
+    "--dtype",
+    type=click.Choice(["float32", "bfloat16", "float16"]),
+    help="Data type of the merged weights. Default: that of the base model.",
+)
 @base_option
-def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path | None) -> None:
+def merge_adapter(
+    context: CommandContext, folder: Path, out: Path, *, dtype: WeightType | None, base: Path | None
+) -> None:
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
     from sentinel_market.train.output.merge import merge_result
+    from sentinel_market.train.output.record import usage_hint
 
-    record = merge_result(folder, out, base)
+    record = merge_result(folder, out, base, dtype=dtype)
     context.print_result(
         {"folder": str(out), "files": list(record.files)},
-        f"The merged model is in {out}.\n{record.usage_hint(out)}",
+        f"The merged model is in {out}.\n{usage_hint(out)}",
     )
 
 

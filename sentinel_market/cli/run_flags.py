@@ -35,11 +35,6 @@ class RunFlags:
         """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
         names = [name for name, item in get_options(type(options)).items() if item.inherit == "never"]
         names = [name for name in names if name not in _NOT_REPEATED]
-        names.append("max_tokens")  # The task metrics are not inherited, and they depend on this option.
-        # A reward function is not inherited, so repeat the rewards that the user has typed, which are
-        # strings. Never repeat a reward that this run has inherited itself, because it may name a stranger's file.
-        if all(isinstance(entry, str) for entry in options.rewards):
-            names.append("rewards")
         words = ["--out", str(out)]
         if self.merge:
             words.append("--merge")
@@ -50,7 +45,11 @@ class RunFlags:
 
 
 add_run_flags = combine_options(
-    click.option("--out", type=PATH, help="Output directory: new, empty, or of a run to resume. Default: MODEL-tuned."),
+    click.option(
+        "--out",
+        type=PATH,
+        help="Output directory: new, empty, or of a run to resume. Default: MODEL-tuned, or beside the earlier result.",
+    ),
     click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
     click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
     click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),

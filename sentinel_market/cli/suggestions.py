@@ -1,15 +1,19 @@
-"""Suggests the right name for an unknown option or command. click's own guesses are often unrelated."""
+"""Suggests the right name for an unknown option or command.
+
+click's own guesses are often unrelated, and click stops at the first mistake.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import Final
+from typing import Any, Final
 
 import click
 
-from sentinel_market.cli.options import ContinueCommand, TrainCommand
-from sentinel_market.engine.config.fields import SYNONYMS, get_options
+from sentinel_market.cli.options import ContinueCommand, OptionFlag, TrainCommand
+from sentinel_market.engine.config.fields import REMOVED, SYNONYMS, Problems, describe_removed, get_options, read_config
 from sentinel_market.train.options import TrainOptions
 
 _COMMANDS: Final = {
@@ -30,6 +34,25 @@ _COMMANDS: Final = {
 """Our command for a word that users try after `sentinel` or `sentinel job`."""
 
 
+def list_mistakes(args: Sequence[str], context: click.Context) -> list[str]:
+    """Return one sentence for each wrong flag, value or key of `--config` in a command line that click has refused."""
+    given, unknown = _split_flags(args, context)
+    removed = [flag for flag in unknown if _to_name(flag) in REMOVED]
+    problems = Problems()
+    for flag in unknown:
+        if flag not in removed:
+            problems.sentences.append(f"No such option {flag!r:.80}. {suggest_option(flag, context)}")
+    if removed:
+        problems.sentences.append(describe_removed(removed))
+    for parameter, texts in given.items():
+        try:
+            with problems.collect():
+                _check_value(parameter, texts if parameter.multiple else texts[-1], context)
+        except click.BadParameter as error:
+            problems.sentences.append(error.format_message())
+    return problems.sentences
+
+
 def suggest_command(name: str, context: click.Context) -> str:
     """Return the way out for a subcommand that the context's group lacks."""
     group = context.command
@@ -48,7 +71,7 @@ def suggest_option(flag: str, context: click.Context) -> str:
         if isinstance(parameter, click.Option):
             flags[parameter.name] = max(parameter.opts, key=len)
 
-    name = flag.lstrip("-").replace("-", "_")
+    name = _to_name(flag)
     advice = SYNONYMS.get(name, name)
     with_flags = re.sub(r"\w+", lambda word: flags.get(word[0], word[0]), advice)
     if with_flags != advice:
@@ -64,3 +87,41 @@ def suggest_option(flag: str, context: click.Context) -> str:
         return f"Did you mean {similar[0]}?"
     help_flag = "--help-all" if isinstance(command, TrainCommand) else "--help"
     return f"{help_flag} lists the options."
+
+
+def _to_name(flag: str) -> str:
+    return flag.lstrip("-").replace("-", "_")
+
+
+def _split_flags(args: Sequence[str], context: click.Context) -> tuple[dict[click.Option, list[str]], list[str]]:
+    """Return the values of each known flag that takes one, and the unknown flags."""
+    known: dict[str, click.Option] = {}
+    for parameter in context.command.get_params(context):
+        if isinstance(parameter, click.Option):
+            known |= dict.fromkeys((*parameter.opts, *parameter.secondary_opts), parameter)
+    given: dict[click.Option, list[str]] = {}
+    unknown = []
+    words = iter(args)
+    for word in words:
+        flag, has_value, attached = word.partition("=")
+        if word == "--":
+            break
+        if flag not in known:
+            if re.match("--?[A-Za-z]", flag) and flag not in unknown:
+                unknown.append(flag)
+        elif not known[flag].is_flag:
+            value = attached if has_value else next(words, None)
+            if value is not None:
+                given.setdefault(known[flag], []).append(value)
+    return given, unknown
+
+
+def _check_value(parameter: click.Option, text: Any, context: click.Context) -> None:
+    """Raise click.BadParameter or ConfigError if a flag's value is wrong."""
+    value = parameter.process_value(context, text)
+    if isinstance(parameter, OptionFlag):
+        parameter.option.validate(value)
+    elif parameter.name == "config" and isinstance(context.command, TrainCommand):
+        from sentinel_market.submitter.options import Options
+
+        read_config(value, Options)

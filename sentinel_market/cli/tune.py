@@ -15,7 +15,6 @@ from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.options import ContinueCommand, TrainCommand, collect_values
 from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.run_flags import RunFlags, add_run_flags
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError
 
@@ -25,7 +24,6 @@ from sentinel_market.utils.errors import ConfigError
     example="""
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --epochs 2 --out my-model
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --config run.toml --dry-run
-sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct sums.jsonl --objective grpo --reward number --max-tokens 16
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://market.example:8700#DIGEST --budget 5
 sentinel tune my-config "web/*.jsonl.zst" code.jsonl --data-weights 3,1 --tokens 10B --schedule wsd
 sentinel tune my-config "web/*.jsonl.zst" --tokens 10B --replicas 64 --crowdfund 14d --title "An open model"
@@ -47,8 +45,6 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
     """
     run, options_class, values = _parse(context, flags)
     options = options_class(**values)
-    if offline and OBJECTIVES[options.objective].needs_whole_model:
-        raise ConfigError(f"the objective {options.objective} needs a pretrained model; leave out --offline")
     context.print_note("Reading the model and the data ...")
     from sentinel_market.cli import tuning
 
@@ -69,7 +65,7 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
 @click.argument("job")
 @add_run_flags
 @click.option("--best", is_flag=True, help="Resume a directory or a pool from its best validation result.")
-@click.option("--data", multiple=True, help="Other data to train on, or in GRPO a copy of the same. May be repeated.")
+@click.option("--data", multiple=True, help="Other data to train on. May be repeated.")
 @click.option("--approval", default="", metavar="HEX", help="For a pool, the signature of `sentinel network approve`.")
 def continue_job(
     context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], approval: str, **flags: Any
@@ -79,6 +75,7 @@ def continue_job(
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.
     A job that is damaged, or whose steps were mostly not released, resumes from its best checkpoint.
+    Without --out or --name, the result goes beside the earlier one, so my-model is continued in my-model-2.
 
     If a pool's job has ended early, its organizer continues it with the pool's remaining money, and may only lower
     --learning-rate. --verifier and --stake need an --approval. With --budget or --crowdfund, that money is not used.

@@ -72,16 +72,10 @@ def result_json(result: tune.TuneResult) -> dict[str, Any]:
         "steps_before": record.spec.start.steps,
         "first_loss": record.first_loss,
         "last_loss": record.last_loss,
-        "first_reward": record.first_reward,
-        "last_reward": record.last_reward,
-        "validation": [
-            {"steps": point.steps, "loss": point.loss, "reward": point.reward} for point in record.validation
-        ],
+        "validation": [{"steps": point.steps, "loss": point.loss} for point in record.validation],
         "eval_sequences": record.spec.training.eval_sequences,
         "validation_sequences": record.source.validation_sequences or None,
         "validation_is_cut": record.source.validation_is_cut,
-        "accuracy": record.accuracy,
-        "validation_reward": record.validation_reward,
         "metrics": record.metrics,
         "answers": choose_shown(result.answers),
         "warnings": record.warnings,

@@ -1,6 +1,6 @@
 """What a worker computes and an audit replays. **A change here can get somebody slashed.**
 
-If any bit of a step can change, raise `NUMERICS_VERSION`. The engine imports only `utils`, and runs no user's code.
+If any bit of a step can change, raise `NUMERICS_VERSION`. The engine imports only `utils`.
 
 Start at `steps.step.compute_update`. Each package imports only those listed before it:
 
@@ -8,9 +8,9 @@ Start at `steps.step.compute_update`. Each package imports only those listed bef
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `corpus` has the file formats of the tokenized data.
-- `values` has the batches, completions and gradients of a step, and their codecs.
+- `values` has the batches and gradients of a step, and their codecs.
 - `optim` has the optimizers.
-- `layers` has the parts of the forward pass, and generation.
+- `layers` has the parts of the forward pass.
 - `steps` computes a training step, and merges the updates of a swarm.
 - `stages` implements a pipeline stage with `transformers`.
 - `conformance` checks a device against known digests.

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import TypeVar
 
-from sentinel_market.engine.config.spec import ComputeClass, ModelSection, TrainSpec
-from sentinel_market.engine.layers.decoder import is_capturable
-from sentinel_market.engine.layers.sampling import has_forced_pass
-from sentinel_market.engine.models.architecture import cache_sizes
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.memory import (
     MemoryPlan,
@@ -18,8 +13,6 @@ from sentinel_market.estimates.memory import (
     streamed_bytes_per_step,
 )
 from sentinel_market.estimates.workload import COPY_SPEED, Streaming, Workload, stored_base_bytes
-
-W = TypeVar("W", bound=Workload)
 
 
 def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
@@ -31,31 +24,13 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         validation_length=spec.data.validation_length or spec.model.seq_len,
         hardware=hardware,
         precision=spec.training.precision,
-        objective=spec.training.objective,
-        uses_reference_model=spec.training.uses_reference_model,
-        sampling=spec.training.sampling,
-        cache_size=cache_sizes(spec.model).cache,
         microbatch_size=spec.training.microbatch_size,
         local_steps=spec.training.local_steps,
         inner_optimizer=spec.training.optimizer,
         activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
         portable=spec.compute_class.is_portable,
         streaming=streaming,
-        has_graphs=uses_graphs(spec.model, spec.compute_class),
     )
-
-
-def uses_graphs(model: ModelSection, compute_class: ComputeClass) -> bool:
-    """Return whether a GPU of this class can decode the model with CUDA graphs."""
-    return compute_class.kind != "mps" and is_capturable(model)
-
-
-def expected_workload(workload: W) -> W:
-    """Return the workload for prices and expected durations. It assumes that every audit passes.
-
-    Time limits must not use it, because after a mismatch the verifier and the judges sample token by token.
-    """
-    return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
 
 
 def keeps_most_layers(spec: TrainSpec, plan: MemoryPlan) -> bool:

@@ -28,7 +28,6 @@ class Hardware(JsonModel):
         half_flops: The same in bf16. A GPU without bf16 repeats `fp32_flops`.
         portable_flops: The same in the portable class, or 0 if that was not measured.
         disk_speed: The read speed of the disk with its base models, in bytes per second.
-        graphs_failed: Whether a CUDA graph has failed in its benchmark, so that it samples several times more slowly.
     """
 
     device: Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
@@ -38,7 +37,6 @@ class Hardware(JsonModel):
     half_flops: Rate
     portable_flops: Annotated[int, Field(ge=0, le=MAX_RATE)] = 0
     disk_speed: Rate
-    graphs_failed: bool = False
 
     @property
     def has_gpu(self) -> bool:

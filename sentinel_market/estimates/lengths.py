@@ -33,9 +33,9 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     """
     training = spec.training
     num_replicas = spec.parallelism.replicas
-    size = training.rows_per_step
+    size = training.batch_size
     num_batches = min(training.steps * num_replicas, math.ceil(_MAX_EPOCHS * len(train) / size))
-    num_skipped_rows = spec.start.sequences // training.batch_size * size
+    num_skipped_rows = spec.start.sequences // size * size
     first_epoch, start = divmod(num_skipped_rows, len(train))
     stop = start + num_batches * size
     epochs = range(first_epoch, first_epoch + math.ceil(stop / len(train)))
@@ -43,29 +43,28 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     # `flops[n]` is the cost of a sequence of n tokens. It rises with n, so a search maps a mean cost back to a length.
     flops = np.array([float(forward_flops(spec.model, length)) for length in range(spec.model.seq_len + 1)])
 
-    def measure(batches: NDArray[np.int64], microbatch_size: int, window: int) -> int:
+    def measure(batches: NDArray[np.int64], window: int) -> int:
         """Pad the microbatches of these lengths [n, B], and return the mean length in the costliest window.
 
         A window is `window` consecutive rows.
         """
         columns = np.arange(batches.shape[1])
         # Each row gets the length of the longest row in its microbatch.
-        longest = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)
-        padded = longest[:, columns // microbatch_size]
+        longest = np.maximum.reduceat(batches, columns[:: training.microbatch_size], axis=1)
+        padded = longest[:, columns // training.microbatch_size]
         totals = np.cumsum(np.append(0.0, flops[padded]))
         window = min(window, padded.size)
         highest = (totals[window:] - totals[:-window]).max() / window
         return int(np.searchsorted(flops, highest * (1 - 1e-6)))  # The margin is for rounding errors.
 
     batches = train.numpy()[rows].reshape(num_batches, size)
-    rows_per_pass = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
     owners = np.arange(num_batches) % num_replicas  # See `TrainSpec.remaining_batches`.
     window_rows = _WINDOW_STEPS * size
-    mean_length = max(measure(batches[owners == replica], rows_per_pass, window_rows) for replica in set(owners))
+    mean_length = max(measure(batches[owners == replica], window_rows) for replica in set(owners))
     if spec.data.shards:  # Shards are fetched only during training, so their rows count as full.
         mean_length = spec.model.seq_len
     evaluated = validation.numpy()[None, : training.eval_sequences]
-    validation_length = measure(evaluated, training.microbatch_size, training.batch_size) if evaluated.size else 0
+    validation_length = measure(evaluated, size) if evaluated.size else 0
     return replace(spec.data, mean_length=mean_length, validation_length=validation_length)
 
 

@@ -11,13 +11,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from sentinel_market.engine.compute.chunks import (
     DEVICE_VECTOR_CHUNK,
-    FORCED_DRAWS,
     MAX_LOGITS,
     PINNED_BUFFER_BYTES,
     TABLE_CHUNK,
@@ -25,13 +23,7 @@ from sentinel_market.engine.compute.chunks import (
 )
 from sentinel_market.engine.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.engine.config.spec import ModelSection, Precision, TrainSpec
-from sentinel_market.engine.models.architecture import (
-    cache_sizes,
-    caches_codes,
-    kept_attention_scores,
-    read_size,
-)
-from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.architecture import cache_sizes, kept_attention_scores, read_size
 from sentinel_market.engine.models.layout import (
     ALIGNMENT,
     embedding_and_head_names,
@@ -48,8 +40,6 @@ PROGRAM_BYTES: Final = 500 << 20
 """The memory that Python takes with torch and transformers loaded."""
 GPU_RUNTIME_BYTES: Final = 800 << 20
 """The memory that CUDA and its libraries take on a GPU. This is an assumption, and was not measured."""
-PREFILL_TOKENS: Final = 1024
-"""The most tokens in a pass over the prompts, when a model generates text outside a training step."""
 RESIDENT: Final = 0
 """The value of `group` for a stage that does not stream."""
 
@@ -74,10 +64,7 @@ _MAX_KEPT_BYTES: Final = 1 << 30
 _SPARE_SHARE: Final = 0.8
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
 _LOGIT_COPIES: Final = 5
-# Decoding a token makes temporary copies of one layer's keys and values, which attention may repeat for each query
-# head. They count twice, because a CUDA graph keeps its own temporaries.
-_LAYER_CACHE_COPIES: Final = 2
-# Decoding also holds this many fp32 tensors over the vocabulary, from which the token is drawn.
+# Generation holds this many fp32 tensors over the vocabulary, from which the token is drawn.
 _DISTRIBUTION_COPIES: Final = 10
 # A layer is counted as keeping this many tensors of the model's width for its backward pass.
 _HIDDEN_STATE_COPIES: Final = 12
@@ -97,7 +84,7 @@ _HEAD_COPIES: Final = 4
 # While a layer computes, the device holds this many tensors of its size: two layers in fp32 with their optimizer
 # state, the gradient so far, and a microbatch's gradient. Only an update's first step prefetches a layer in fp32.
 _LAYER_COPIES: Final = {"muon": 6, "adamw": 7}
-# Without adapters and a reference model, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
+# Without adapters, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
 _OFFLOADED_STATE_COPIES: Final = 4
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
@@ -214,8 +201,6 @@ def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: 
     updates = max(decoded_update_bytes(spec), merge_bytes(spec))
     temporaries = _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
     extra = state + updates + temporaries
-    if spec.training.uses_reference_model:
-        extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
     variants = []
     for plan in plans:
         variants += [plan._replace(device_bytes=plan.device_bytes + extra, device_optimizer=True), plan]
@@ -269,8 +254,6 @@ def group_sizes(spec: TrainSpec) -> list[int]:
     """Return the ways in which one device can hold a stage, the fastest first: RESIDENT, then ever smaller groups."""
     if not spec.model.is_lora or not spec.model.is_pretrained or spec.compute_class.tensor_parallel > 1:
         return [RESIDENT]
-    if spec.training.sampling is not None:
-        return [RESIDENT]  # Streaming would read all layers again for each sampled token.
     max_microbatches = _MAX_GROUP_TOKENS // _microbatch_tokens(spec)
     group = max(1, min(spec.training.num_microbatches, max_microbatches))
     sizes = [RESIDENT]
@@ -287,8 +270,6 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
     num_passes = 2  # The forward and the backward pass each read all layers.
     if stages > 1 and num_groups > 1:
         num_passes += 1  # A stage before the last keeps only one group's forward pass, and repeats the others.
-    if spec.training.uses_reference_model:
-        num_passes += 1  # The reference model has its own forward pass.
     layer_bytes = max(sum(_frozen_bytes(spec.model, stage, stages).layers) for stage in range(stages))
     return num_groups * num_passes * layer_bytes
 
@@ -342,19 +323,26 @@ def merge_bytes(spec: TrainSpec) -> int:
 
 
 def generation_bytes(model: ModelSection, *, rows: int, precision: Precision, device_type: str) -> int:
-    """Return the device memory with which the whole model generates a wave of `rows` full sequences."""
+    """Return the device memory with which the whole model generates a batch of `rows` full sequences."""
     on_cpu = device_type == "cpu"
     layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
     base = rest + sum(layers) if model.is_lora else 0
-    bytes_per_weight = _FLOAT_BYTES
-    if on_cpu:
-        bytes_per_weight += _FLOAT_BYTES  # The vector from which the weights are loaded is in the same memory.
-    if precision != "fp32":
-        bytes_per_weight += 2  # Autocast keeps a copy in 16 bits.
+    bytes_per_weight = _FLOAT_BYTES if precision == "fp32" else _FLOAT_BYTES + 2  # Autocast keeps a copy in 16 bits.
     trained = flat_size(model, 0, 1) * bytes_per_weight
-    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=PREFILL_TOKENS, portable=False)
+    workspace = _decoding_bytes(model, device_type, portable=False)
     runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
-    return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + wave
+    return runtime + base + trained + workspace + rows * _generated_row_bytes(model, precision)
+
+
+def _generated_row_bytes(model: ModelSection, precision: Precision) -> int:
+    """Return the share of one full sequence in `generation_bytes`. One pass reads the whole prompt."""
+    sizes = cache_sizes(model)
+    # The cache counts as fp32, because rotary embeddings upcast the keys under autocast.
+    cache = _FLOAT_BYTES * (sizes.cache + sizes.attention)
+    distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * model.vocab_size
+    # Each token of a padded batch has a row of the attention mask.
+    token = _token_bytes(model, precision, portable=False) + _FLOAT_BYTES * model.seq_len
+    return cache + distributions + model.seq_len * token
 
 
 def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: int) -> int:
@@ -384,9 +372,7 @@ def _pinned_bytes(spec: TrainSpec, group: int) -> int:
 
 def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = RESIDENT) -> int:
     """Return the peak of a forward and a backward pass on the device. One microbatch computes at a time."""
-    model, precision = spec.model, spec.training.precision
-    tokens = _microbatch_tokens(spec)
-    portable = spec.compute_class.is_portable
+    precision = spec.training.precision
     activations = kept_pass_bytes(spec, stage)
     if group != RESIDENT:
         activations = 2 * _layer_bytes(spec, precision) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
@@ -397,28 +383,9 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         workspace += _local_state_bytes(spec) + _stepping_bytes(spec)
         # A tied embedding keeps its outputs and their gradients until the step.
         workspace += _group_state_bytes(spec, spec.training.num_microbatches, 2)
-    if spec.training.uses_reference_model:
-        activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
         return activations + workspace
-    logits = _logit_bytes(spec)
-    sampling = spec.training.sampling
-    if sampling is None:
-        return workspace + activations + logits
-    rows = min(sampling.wave_size, spec.training.batch_size)
-    if sampling.environment:
-        # A later turn pads all rows to the longest history, while a short row may still sample nearly `max_tokens`.
-        model = replace(model, seq_len=model.seq_len + sampling.max_tokens)
-    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
-    if portable and sampling.stores_codes:
-        wave += _stored_code_bytes(model)
-    return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
-
-
-def _stored_code_bytes(model: ModelSection) -> int:
-    in_layers = model.num_layers * (model.layer_weights + model.layer_trained)
-    in_head = model.vocab_size * model.dim
-    return _CODE_BYTES * (in_layers + in_head)
+    return workspace + activations + _logit_bytes(spec)
 
 
 def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
@@ -478,30 +445,6 @@ def _tile_bytes(spec: TrainSpec) -> int:
     num_key_heads = read_size(model, "num_key_value_heads") or num_heads
     queries = rows * min(num_heads * model.seq_len, num_key_heads * MAX_TERMS)
     return _FLOAT_BYTES * _TILE_COPIES * queries * min(model.seq_len, MAX_TOKENS)
-
-
-def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_tokens: int, portable: bool) -> int:
-    """Return the peak of sampling a wave of full sequences, or of checking it in a teacher-forced pass.
-
-    Args:
-        chunk_tokens: The tokens in one pass over the prompts.
-    """
-    sizes = cache_sizes(model)
-    bytes_per_number = _FLOAT_BYTES if precision == "fp32" else 2
-    temporaries = sizes.attention
-    if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
-        temporaries = max(temporaries, 2 * sizes.layer)
-    cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
-    if caches_codes(model, portable=portable):
-        # The largest temporary is a copy of a layer's codes when rows are dropped, or of its keys or values in fp32.
-        codes = sizes.cache + _LAYER_CACHE_COPIES * sizes.layer
-        cache = rows * (_CODE_BYTES * codes + _FLOAT_BYTES * sizes.scales)
-    distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
-    # Each token of a padded batch has a row of the attention mask.
-    token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len
-    # A pass reads at least two tokens of each row, and a recurrent layer pads them to a block of 64.
-    min_length = 64 if get_family(model).is_recurrent else 2
-    return cache + distributions + (chunk_tokens + min_length * rows) * token
 
 
 def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:

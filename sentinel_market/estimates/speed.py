@@ -15,7 +15,6 @@ import torch
 
 from sentinel_market.engine.compute.device import find_backend, is_cpu
 from sentinel_market.engine.compute.fusion import Implementation
-from sentinel_market.engine.compute.graphs import GraphedStep
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.conformance.self_test import (
@@ -55,7 +54,6 @@ _SIZES_ON_GPU: Final = _Sizes(width=4096, mlp_width=14_336, heads=32, kv_heads=8
 `lab.bench.roofline --listing` compares the result with the speed of the whole model.
 """
 _REPEATS: Final = 3
-_GRAPH_TEST_TOKENS: Final = 4
 _CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _DISK_TEST_BYTES: Final = 64 << 20
 # The cost of a forward and a backward pass, in forward passes.
@@ -87,16 +85,6 @@ def measure_portable_flops(device: str) -> int:
     if implementation is None:
         return 0
     return measure_in_child(device, _measure_portable_flops, device, implementation)
-
-
-def check_graphs(device: str) -> bool:
-    """Sample a few tokens of a small model, and return False if a CUDA graph has failed in this process."""
-    if device.startswith("cuda"):
-        settings, _, _ = choose_timed_model("cpu")
-        case = StepCase(model=settings, seq_len=_GRAPH_TEST_TOKENS)
-        with temporary_store():
-            case.sample_long_batch(case.build_stages(portable=False, device=device)[0], "fp32")
-    return GraphedStep.is_allowed
 
 
 def measure_in_child(device: str, function: Callable[..., T], *args: object) -> T:

@@ -10,15 +10,12 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.engine.compute.chunks import SPAN_TOKENS
-from sentinel_market.engine.config.objectives import ObjectiveName
 from sentinel_market.engine.config.spec import (
     MAX_BATCH_SIZE,
     ModelSection,
     Optimizer,
     ParallelismSection,
     Precision,
-    SamplingSection,
     TrainingSection,
     layers_per_stage,
 )
@@ -34,13 +31,6 @@ _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
 _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
 """The same in the portable class, which has more kernels."""
-_LAYER_REPLAY_SECONDS: Final = 0.3e-3
-"""A CUDA graph replays one token of one layer in at least this time, which is about 5 microseconds for each kernel."""
-_PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.1e-3
-_CAPTURE_TOKENS: Final = 4
-"""The capture and the check of a graph take about as long as this many tokens without a graph."""
-_ROUNDING_READS: Final = 3
-"""Rounding a weight on the fly reads it, writes its code, and reads the code."""
 _EXPERT_LAUNCH_SHARE: Final = 0.1
 """Each expert adds this share of a layer's launch time, because experts run one after another."""
 _MAX_EXPERTS: Final = 10**6
@@ -48,9 +38,6 @@ _DECODING_FLOPS_ON_CPU: Final = 40
 """Decoding a weight of 4 bits takes as long as this many FLOPs."""
 _DECODING_FLOPS_ON_GPU: Final = 1300
 """The cost of decoding in FLOPs. It moves 16 bytes, and moving a byte takes a GPU as long as about 80 bf16 FLOPs."""
-_WEIGHT_READING_TOKENS_ON_CPU: Final = 24
-"""A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
-_WEIGHT_READING_TOKENS_ON_GPU: Final = 80
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests, as measured on one CPU core. More cores are faster, but no machine lists them."""
 _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU: Final = 40_000
@@ -83,11 +70,9 @@ class Workload:
     """The model, its data and the machine, which decide the cost of a step of any size.
 
     Attributes:
-        mean_length: The mean number of tokens in a sequence. With `sampling`, only the prompt counts.
+        mean_length: The mean number of tokens in a sequence.
         validation_length: The same for a validation sequence.
         hardware: The machine that trains a stage.
-        sampling: The settings of an objective that samples. Every completion counts as `max_tokens` long.
-        cache_size: The elements in the KV cache of one full sequence.
         microbatch_size: The number of sequences in one forward pass.
         max_batch_size: The most sequences in a default step of a swarm's replica.
         local_steps: The steps in one update of a swarm's replica.
@@ -96,8 +81,6 @@ class Workload:
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
         device_optimizer: See `MemoryPlan`. Only a local run has it.
-        has_graphs: Whether a GPU samples this model with CUDA graphs, unless its graphs have failed.
-        has_forced_pass: Whether an audit checks completions in a teacher-forced pass, instead of sampling them.
     """
 
     model: ModelSection
@@ -106,10 +89,6 @@ class Workload:
     validation_length: int = 0
     hardware: Hardware
     precision: Precision
-    objective: ObjectiveName
-    uses_reference_model: bool = False
-    sampling: SamplingSection | None = None
-    cache_size: int = 0
     microbatch_size: int = 1
     max_batch_size: int = MAX_BATCH_SIZE
     local_steps: int = 1
@@ -118,8 +97,6 @@ class Workload:
     portable: bool = False
     streaming: Streaming | None = None
     device_optimizer: bool = False
-    has_graphs: bool = False
-    has_forced_pass: bool = False
 
     @property
     def is_swarm(self) -> bool:
@@ -137,32 +114,22 @@ class Workload:
         return self.inner_optimizer if self.has_local_steps else "adamw"
 
     @property
-    def trained_length(self) -> int:
-        """The tokens of a usual sequence in the training pass."""
-        return self.mean_length + (self.sampling.max_tokens if self.sampling else 0)
-
-    @property
     def forward_flops(self) -> int:
         """The FLOPs of the forward pass of a usual sequence, in all stages together."""
-        return forward_flops(self.model, self.trained_length)
+        return forward_flops(self.model, self.mean_length)
 
     @property
     def num_passes(self) -> int:
-        """The cost of a step in forward passes. Activation checkpointing and a reference model each add one."""
+        """The cost of a step in forward passes. Activation checkpointing adds one."""
         # LoRA computes no gradients of the frozen weights, which halves the backward pass.
         backward = 1 if self.model.is_lora else 2
         recomputed = 1 if self.activation_checkpointing else 0
-        reference = 1 if self.uses_reference_model else 0
-        return 1 + backward + recomputed + reference
+        return 1 + backward + recomputed
 
     @property
     def num_trained(self) -> int:
         """The parameters that the largest stage trains."""
         return self.model.trained_in_stage(self.parallelism.stages)
-
-    @property
-    def _layer_launch_seconds(self) -> float:
-        return _PORTABLE_LAYER_LAUNCH_SECONDS if self.portable else _LAYER_LAUNCH_SECONDS
 
     def flops(self, machine: Hardware) -> int:
         """Return a machine's FLOP/s in the run's compute class and precision."""
@@ -186,7 +153,8 @@ class Workload:
         stated = settings.get("num_experts") or settings.get("num_local_experts")
         # The settings come from a stranger, and may not have been validated yet.
         num_experts = stated if type(stated) is int and 0 < stated <= _MAX_EXPERTS else 0
-        return self.model.num_layers * self._layer_launch_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
+        layer_seconds = _PORTABLE_LAYER_LAUNCH_SECONDS if self.portable else _LAYER_LAUNCH_SECONDS
+        return self.model.num_layers * layer_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
 
     def pass_seconds(self, num_sequences: int, machine: Hardware) -> float:
         """Return how long a forward pass over this many sequences takes, in all stages together."""
@@ -195,63 +163,11 @@ class Workload:
         seconds += num_microbatches * self.decoding_seconds(machine)
         return max(seconds, num_microbatches * self.launch_seconds(machine))
 
-    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
-        """Return how long it takes to prefill the prompts and to sample their completions, wave after wave.
-
-        A wave is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
-        Each wave counts with all its turns, and with all the positions that it may sample.
-        """
-        assert self.sampling is not None
-        flops = self.flops(machine)
-        reading_tokens = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
-        token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
-        num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
-
-        # A wave reads all weights once for each position.
-        weight_seconds = reading_tokens * token_flops / flops
-        if not (self.portable and self.sampling.stores_codes):
-            num_reads = _ROUNDING_READS if self.portable else 1
-            weight_seconds = weight_seconds * num_reads + self.decoding_seconds(machine)
-        # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
-        cache_flops = 2 * reading_tokens * self.cache_size
-        row_seconds = num_completions * self.sampling.max_tokens * (token_flops + cache_flops) / flops
-        compute_seconds = row_seconds + num_waves * self.sampling.max_wave_positions * weight_seconds
-
-        num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
-        prompt_length = self.model.seq_len - self.sampling.max_tokens
-        prefill_seconds = num_prefills * forward_flops(self.model, prompt_length) / flops
-        prefill_seconds += self.rereading_seconds(num_completions, machine)
-        launch_seconds = num_waves * self._wave_launch_seconds(self.sampling, machine)
-        return prefill_seconds + max(compute_seconds, launch_seconds)
-
-    def rereading_seconds(self, num_episodes: int, machine: Hardware) -> float:
-        """Return the time of the prefills after the first turn. Each may read whole sequences, but skips the head."""
-        assert self.sampling is not None
-        model = self.model
-        head_flops = 2 * model.seq_len * model.dim * model.vocab_size
-        flops = forward_flops(model, model.seq_len) - head_flops
-        return (self.sampling.max_turns - 1) * num_episodes * flops / self.flops(machine)
-
-    def _wave_launch_seconds(self, sampling: SamplingSection, machine: Hardware) -> float:
-        """Return the time to start the kernels of a wave. Its passes are small, so that can dominate on a CPU too."""
-        layer_passes = sampling.max_wave_positions * self.model.num_layers
-        if not machine.has_gpu:
-            return layer_passes * self._layer_launch_seconds
-        without_graphs = sampling.max_wave_positions * self.launch_seconds(machine)
-        if machine.graphs_failed or not self.has_graphs:
-            return without_graphs
-        replays = layer_passes * (_PORTABLE_LAYER_REPLAY_SECONDS if self.portable else _LAYER_REPLAY_SECONDS)
-        num_spans = math.ceil(sampling.max_wave_positions / SPAN_TOKENS) + sampling.max_turns - 1
-        return min(without_graphs, replays + num_spans * _CAPTURE_TOKENS * self.launch_seconds(machine))
-
     def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
         """Return how long the largest stage computes a step, by default on `hardware`."""
         machine = machine or self.hardware
         share = largest_share(self.model, self.parallelism.stages)
-        seconds = self.num_passes * self.pass_seconds(batch_size, machine) * share
-        if self.sampling is not None:
-            seconds += self.sampling_seconds(math.ceil(batch_size / self.sampling.group_size), batch_size, machine)
-        return seconds
+        return self.num_passes * self.pass_seconds(batch_size, machine) * share
 
     def optimizer_seconds(self) -> float:
         """Return how long it takes to clip, quantize and apply one stage's gradient."""
@@ -290,16 +206,11 @@ class Workload:
         flops = _MUON_FLOPS * model.num_layers * model.layer_trained * shorter_side
         return max(flops / self.flops(machine), _MUON_LAUNCH_PASSES * self.launch_seconds(machine))
 
-    def evaluation_seconds(self, training: TrainingSection, machine: Hardware, *, stage_seconds: float) -> float:
+    def evaluation_seconds(self, training: TrainingSection, *, stage_seconds: float) -> float:
         """Return the time of one validation loss on a machine that needs `stage_seconds` for a step of one stage."""
-        if self.sampling is not None:
-            num_batches = math.ceil(training.eval_sequences / training.batch_size)
-            size = min(training.eval_sequences, training.batch_size)
-            return num_batches * self.sampling_seconds(size, size, machine)
         # A forward pass takes the same share of a step, whether the device or the disk limits the step.
-        num_passes = 2 if self.uses_reference_model else 1
         length_factor = max(1, forward_flops(self.model, self.validation_length) / self.forward_flops)
-        sequence_seconds = stage_seconds / training.batch_size / self.num_passes * num_passes * length_factor
+        sequence_seconds = stage_seconds / training.batch_size / self.num_passes * length_factor
         return self.parallelism.stages * training.eval_sequences * sequence_seconds
 
 

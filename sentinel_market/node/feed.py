@@ -20,13 +20,10 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import (
     AllClearMessage,
-    AnswerMessage,
     AuditMessage,
     CutMessage,
     DivergedMessage,
-    ExchangeId,
     Message,
-    QuestionMessage,
     Signed,
     StepMessage,
     TensorMessage,
@@ -135,27 +132,6 @@ class Feed:
         with self._lock:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
-    def find_question(
-        self, signer: str, exchange: ExchangeId, *, previous: str | None
-    ) -> Signed[QuestionMessage] | None:
-        """Return the first question that a key has asked after an answer of an exchange."""
-        with self._lock:
-            return cast("Signed[QuestionMessage] | None", self._steps.messages.get((signer, exchange, previous)))
-
-    def find_response(self, signer: str, question: QuestionMessage) -> AnswerMessage | None:
-        """Return a key's first answer to a question, or else its refusal."""
-        key = (signer, question.exchange, question.digest)
-        with self._lock:
-            signed = self._steps.messages.get((*key, "answer")) or self._steps.messages.get((*key, "refusal"))
-        return cast("AnswerMessage", signed.message) if signed else None
-
-    def has_answered_twice(self, signer: str) -> bool:
-        """Return whether a key has given a question two answers, or an evicted answer could hide that it has."""
-        answers = [signed.message for signed in self.messages(AnswerMessage) if signed.signer == signer]
-        pairs = {(answer.question, answer.blob) for answer in answers if answer.blob}
-        questions = {question for question, _ in pairs}
-        return len(pairs) > len(questions) or signer in self._steps.evicted_cursors
-
     def find_rank(self, signed: Signed[Message]) -> float:
         """Return a number that orders the messages as the feed does, or infinity if it is no longer cached."""
         key = signed.signer, signed.digest
@@ -175,8 +151,7 @@ class Feed:
     def messages(self, kind: type[M]) -> list[Signed[M]]:
         """Return the messages of this kind in the order of the feed. For a `StepMessage`, use `find_step_message`."""
         with self._lock:
-            index = self._steps if kind in (QuestionMessage, AnswerMessage) else self._others
-            matches = [signed for signed in index.messages.values() if isinstance(signed.message, kind)]
+            matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
         return cast("list[Signed[M]]", matches)
 
     def forget_recorded(self, cursors: Sequence[int]) -> None:
@@ -217,13 +192,6 @@ class Feed:
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
             self._steps.add(key, signed, rank)
-        elif isinstance(message, QuestionMessage):
-            self._steps.add((signed.signer, message.exchange, message.previous), signed, rank)
-        elif isinstance(message, AnswerMessage):
-            response = (signed.signer, message.exchange, message.question, "answer" if message.blob else "refusal")
-            is_second = self._steps.messages.get(response, signed).digest != signed.digest
-            # A second response is stored under a key of its own, so that `has_answered_twice` sees it.
-            self._steps.add((*response, signed.digest) if is_second else response, signed, rank)
         elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
             self._others.add((type(message), signed.signer, message.worker), signed, rank)
         elif not isinstance(message, AuditMessage):  # No participant reads these, and they never expire.
@@ -236,15 +204,9 @@ class Feed:
             return message.steps < sum(self._cursors)
         if isinstance(message, AllClearMessage):
             return sum(message.cursors) < sum(self._cursors)
-        step = _find_step(message)
-        return step is not None and step.replica < len(self._cursors) and step.cursor < self._cursors[step.replica]
-
-
-def _find_step(message: Message) -> StepMessage | ExchangeId | None:
-    """Return the replica and the cursor of the training step that a message is about, if any."""
-    if isinstance(message, QuestionMessage | AnswerMessage) and message.exchange.validation_row is None:
-        return message.exchange
-    return message if isinstance(message, StepMessage) else None
+        if isinstance(message, StepMessage) and message.replica < len(self._cursors):
+            return message.cursor < self._cursors[message.replica]
+        return False
 
 
 class _Index(Generic[K]):
@@ -265,9 +227,8 @@ class _Index(Generic[K]):
         while self._sizes.total() > _MAX_CACHED_BYTES:
             ((signer, _),) = self._sizes.most_common(1)
             key, oldest = next(item for item in self.messages.items() if item[1].signer == signer)
-            step = _find_step(oldest.message)
-            if step is not None:
-                self.evicted_cursors[signer] = max(step.cursor, self.evicted_cursors.get(signer, 0))
+            if isinstance(oldest.message, StepMessage):
+                self.evicted_cursors[signer] = max(oldest.message.cursor, self.evicted_cursors.get(signer, 0))
             self.remove(key)
 
     def remove(self, key: K) -> None:

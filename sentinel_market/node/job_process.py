@@ -28,7 +28,6 @@ from sentinel_market.engine.conformance.self_test import COMPILE_SECONDS, requir
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
-from sentinel_market.engine.values.completions import Completions, LiveEpisodes
 from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -60,7 +59,7 @@ class RemoteStage(Stage):
 
     Attributes:
         key: The number by which the child knows the stage: its index, or `rank.PORTABLE_KEY`.
-        compute_seconds: The time of all its passes, local steps and sampling so far.
+        compute_seconds: The time of all its passes and local steps so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -95,9 +94,6 @@ class RemoteStage(Stage):
     def load_weights(self, weights: Tensor) -> None:
         self.process.call(rank.load_weights, self.key, weights)
         self._choose_group()  # A process that was started again has planned its memory anew.
-
-    def load_reference(self, weights: Tensor) -> None:
-        self.process.call(rank.load_reference, self.key, weights)
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
@@ -139,18 +135,6 @@ class RemoteStage(Stage):
     def read_weights(self) -> Tensor:
         [weights] = self.process.call(rank.read_weights, self.key)
         return weights
-
-    def sample(
-        self,
-        prompts: Sequence[Sequence[int]],
-        config: TrainingConfig,
-        index: int | None,
-        claimed: Completions | None = None,
-        live: LiveEpisodes | None = None,
-        limits: Sequence[int] = (),
-    ) -> tuple[Tensor, Tensor]:
-        [sampled] = self._compute(rank.sample, prompts, config, index, claimed, live, limits)
-        return sampled
 
     def accumulated_gradient(self) -> Tensor:
         gradient, *_ = self.process.call(rank.accumulated_gradient, self.key)
@@ -312,8 +296,7 @@ def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
     """Return the device of each rank. The class fixes the tensor parallelism, and the owner chooses FSDP2."""
     count = spec.compute_class.tensor_parallel
     is_native_lora = not spec.compute_class.is_portable and spec.model.is_lora
-    has_plain_steps = spec.training.sampling is None and not spec.training.has_local_steps
-    if count == 1 and is_native_lora and has_plain_steps:  # FSDP2 supports only these jobs.
+    if count == 1 and is_native_lora and not spec.training.has_local_steps:  # FSDP2 supports only these jobs.
         count = devices.count
     return devices.rank_names(count)
 

@@ -22,7 +22,6 @@ from sentinel_market.engine.models.store import usable_disk_bytes
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
 from sentinel_market.estimates.speed import (
-    check_graphs,
     measure_disk_speed,
     measure_in_child,
     measure_portable_flops,
@@ -152,7 +151,7 @@ def measure_devices(devices: Devices, stopping: threading.Event | None = None) -
                 return remembered.model_copy(update={"gpu_bytes": gpu_bytes, "host_bytes": host_bytes})
 
         log.info("Measuring this machine's speed ...")
-        name, fp32_flops, half_flops, has_graphs = measure_in_child(devices.name, _benchmark_devices, devices)
+        name, fp32_flops, half_flops = measure_in_child(devices.name, _benchmark_devices, devices)
         hardware = Hardware(
             device=name,
             gpu_bytes=gpu_bytes,
@@ -161,7 +160,6 @@ def measure_devices(devices: Devices, stopping: threading.Event | None = None) -
             half_flops=half_flops,
             portable_flops=0 if implementation is None else measure_portable_flops(devices.name),
             disk_speed=measure_disk_speed(),
-            graphs_failed=not has_graphs,
         )
         write_atomically(path, hardware.to_bytes())
         return hardware
@@ -182,11 +180,11 @@ def _has_work(participant: Participant) -> bool:
     return bool(chain.market.list_held_leases(account))
 
 
-def _benchmark_devices(devices: Devices) -> tuple[str, int, int, bool]:
-    """In a child process, return the devices' name, their FLOP/s in fp32 and bf16, and `check_graphs`."""
+def _benchmark_devices(devices: Devices) -> tuple[str, int, int]:
+    """In a child process, return the devices' name, and their FLOP/s in fp32 and bf16."""
     apply_settings()
     fp32_flops, half_flops = (devices.count * flops for flops in measure_speeds(devices.name))
-    return _describe_devices(devices.name, devices.count), fp32_flops, half_flops, check_graphs(devices.name)
+    return _describe_devices(devices.name, devices.count), fp32_flops, half_flops
 
 
 def describe_machine(machine: Machine) -> str:

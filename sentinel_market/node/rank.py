@@ -10,7 +10,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import torch
 import torch.distributed as dist
@@ -208,14 +208,6 @@ def load_weights(key: int, weights: Tensor) -> None:
     _keep_layers(0)
     _unload_other_class(key)
     _stages[key].load_weights(weights)
-
-
-def sample(key: int, *args: Any) -> tuple[Tensor, Tensor]:
-    return _stages[key].sample(*args)
-
-
-def load_reference(key: int, weights: Tensor) -> None:
-    _stages[key].load_reference(weights)
 
 
 def run_microbatches(

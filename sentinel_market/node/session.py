@@ -26,7 +26,6 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import (
     FindingMessage,
     Message,
-    QuestionMessage,
     ReportMessage,
     Signed,
     TensorMessage,
@@ -166,7 +165,7 @@ class JobSession:
             blobs = list(blobs)
             evidence = {digest_blob(blob) for blob in blobs} - set(message.blobs)  # The message needs its index.
         # A worker's steps build on each other, and the last loss tells the submitter that the results have arrived.
-        keeps_order = isinstance(message, WorkerMessage | QuestionMessage | ValidationLossMessage)
+        keeps_order = isinstance(message, WorkerMessage | ValidationLossMessage)
         self.outbox.add(
             label,
             blobs=blobs,

@@ -41,7 +41,6 @@ class Cause(StrEnum):
     # The worker is faulty.
     FAULT = auto()
     QUALIFYING_STEP = auto()
-    FALSE_QUESTION = auto()
 
     # The worker adds too little to a swarm.
     LAGGARD = auto()
@@ -62,7 +61,6 @@ SENTENCES: Final = {
     Cause.STAYED: "it has not left its slot although it was asked to",
     Cause.FAULT: "its step is false or malformed",
     Cause.QUALIFYING_STEP: "its qualifying step differs from the replay",
-    Cause.FALSE_QUESTION: "it has sent the submitter other tokens than the model samples",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
     Cause.DAMAGED: "the job is damaged: true steps no longer train the model",

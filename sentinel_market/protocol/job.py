@@ -43,8 +43,6 @@ NumAudits = Annotated[int, Field(ge=0, le=1_000_000)]
 RoundSteps = Annotated[int, Field(ge=1, le=100_000)]
 RoundSeconds = Annotated[int, Field(ge=1, le=MAX_LOCAL_ROUND_SECONDS)]
 Timeout = Annotated[int, Field(ge=1, le=86_400)]
-MAX_REPLY_SECONDS: Final = 1800
-ReplySeconds = Annotated[int, Field(ge=0, le=MAX_REPLY_SECONDS)]
 
 
 @with_config(STRICT)
@@ -57,13 +55,11 @@ class VerificationSection:
         num_audits: With `sample` and one replica, the random audits of each slot by each verifier, on average. At most
             a quarter of a slot's steps are drawn, and one more in each round. See `verification.draw`.
         samples_per_record: In a swarm, the replays that fit a round. It equals `Terms.samples_per_record`.
-        lag: Unused. Job files up to 0.29 have it, and must keep their digests.
     """
 
     audit: AuditMode = "sample"
     num_audits: NumAudits = 20
     samples_per_record: Annotated[int, Field(ge=1, le=4096, exclude_if=lambda count: count == 1)] = 1
-    lag: Annotated[int, Field(ge=0, le=8, exclude_if=operator.not_)] = 0
 
 
 @with_config(STRICT)
@@ -82,7 +78,6 @@ class RoundsSection:
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
         record_seconds: A swarm's planned time from its last update to the next round, without the audits.
-        reply_seconds: The time that a step of GRPO may wait for the submitter's answers. Workers are paid for it.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
             See also `JobSpec.checkpoint_rounds`.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
@@ -94,7 +89,6 @@ class RoundsSection:
     timeout_seconds: Timeout = 120
     audit_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
     record_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
-    reply_seconds: Annotated[ReplySeconds, Field(exclude_if=operator.not_)] = 0
     checkpoint_steps: Steps = 100
     keep_history: bool = False
 
@@ -128,7 +122,6 @@ class JobSpec(TrainSpec):
 
     Attributes:
         portable: The second class of a mixed job. The loss check and the evaluations use `compute_class`.
-        answering_key: In GRPO, the address of the key that signs the submitter's answers. The key controls no money.
         tokenizer: In a pool's job, the blob with which a backer turns a checkpoint into a model.
     """
 
@@ -136,7 +129,6 @@ class JobSpec(TrainSpec):
     rounds: RoundsSection
     verification: VerificationSection = field(default_factory=VerificationSection)
     portable: Annotated[PortableSection | None, Field(exclude_if=operator.not_)] = None
-    answering_key: Annotated[str, Field(pattern=r"^(0x[0-9a-fA-F]{40})?$", exclude_if=operator.not_)] = ""
     tokenizer: Annotated[TokenizerSection | None, Field(exclude_if=operator.not_)] = None
 
     @classmethod
@@ -153,7 +145,8 @@ class JobSpec(TrainSpec):
     def from_bytes(cls, data: bytes) -> JobSpec:
         """Read an untrusted job file. It must have exactly the bytes that `to_bytes` gives.
 
-        A file of an earlier protocol version is read too, so that a job's history and result outlive an upgrade.
+        A file of an earlier protocol version is read too if it has the same fields. Then the job's history and result
+        outlive an upgrade.
 
         Raises:
             SpecError: The job file is invalid. The message lists all problems.
@@ -171,8 +164,12 @@ class JobSpec(TrainSpec):
                 problems = ["the job file is not in the form that this program writes"]
         except ValidationError as error:
             problems = describe_errors(error)
-        if problems or version > PROTOCOL_VERSION:
+        if problems and version < PROTOCOL_VERSION:
+            advice = "use the release that posted it, such as release 0.29 for version 33"
+            problems = [f"the job has protocol version {version}, whose files this program cannot read; {advice}"]
+        if version > PROTOCOL_VERSION:
             require_current_version(version)
+        if problems:
             raise SpecError(problems)
         return spec
 
@@ -390,8 +387,7 @@ class SoloKind(RoundKind):
 
     def max_training_seconds(self) -> int:
         rounds = self.spec.rounds
-        step_seconds = rounds.step_seconds + rounds.reply_seconds
-        return min(rounds.seconds, rounds.steps * step_seconds) + step_seconds
+        return min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
 
 
 class SwarmKind(RoundKind):
@@ -412,7 +408,7 @@ class SwarmKind(RoundKind):
 
     def max_training_seconds(self) -> int:
         rounds = self.spec.rounds
-        return rounds.seconds + self.spec.update_seconds + rounds.reply_seconds + 2 * rounds.record_seconds
+        return rounds.seconds + self.spec.update_seconds + 2 * rounds.record_seconds
 
 
 class SynchronousKind(SwarmKind):

@@ -18,8 +18,6 @@ MAX_LOCAL_ROUND_SECONDS: Final = 4 * 3600
 
 It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local step.
 """
-MAX_OVERDUE_SECONDS: Final = 600
-"""A job is suspended when the waits for its submitter's answers exceed their stated time by this much in total."""
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
 

@@ -5,16 +5,14 @@ Messages hold no tensors, only the digests of their blobs.
     workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
     verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, SettlementMessage, FindingMessage,
                        ReportMessage, ValidationLossMessage, GenerationMessage
-    both send:         QuestionMessage, to which the submitter responds with an AnswerMessage
     any other admitted verifier answers a report with a RulingMessage
 
-`sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses and rewards are
-integers in millionths. `EvidenceIndex` is not a message, but a small JSON blob that names others.
+`sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
+millionths. `EvidenceIndex` is not a message, but a small JSON blob that names others.
 """
 
 from __future__ import annotations
 
-import json
 import operator
 import re
 from collections import Counter
@@ -25,7 +23,7 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES, StepMetrics, ValidationPoint
+from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES, ValidationPoint
 from sentinel_market.engine.config.spec import PPM, STRICT, Digest
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.market import (
@@ -40,7 +38,7 @@ from sentinel_market.protocol.market import (
     Uint32,
 )
 from sentinel_market.protocol.signing import SigningKey, recover
-from sentinel_market.utils.blobs import JsonModel, digest_blob
+from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
 
@@ -55,12 +53,6 @@ PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
 _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
-_MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
-_Metrics = Annotated[
-    tuple[tuple[_MetricName, _Metric], ...], Field(max_length=16, fail_fast=True, exclude_if=operator.not_)
-]
-Task = Literal["reset", "reply", "score"]
-"""The method of a `Responder` that a question calls."""
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 MAX_EMA_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
@@ -86,13 +78,6 @@ def to_micronats(loss: float) -> int:
     return max(0, encode_metric(loss))
 
 
-def encode_metrics(metrics: StepMetrics) -> tuple[int | None, tuple[tuple[str, int], ...]]:
-    """Return the `loss` and the `metrics` of an `UpdateMessage`."""
-    others = tuple((name, encode_metric(metrics[name])) for name in sorted(metrics) if name != "loss")
-    loss = to_micronats(metrics["loss"]) if "loss" in metrics else None
-    return loss, others
-
-
 def encode_ema_value(value: float) -> int:
     """Return a finite value of the EMA check as an integer in millionths."""
     return max(-_MAX_MILLIONTHS, min(round(value * PPM), _MAX_MILLIONTHS))
@@ -108,8 +93,8 @@ class ClaimDigests:
     Attributes:
         compute_class: The id of the compute class in which the worker has computed the step.
         setup: The digest of the model, the stage and the training settings.
-        batch: The digest of the tokens and targets, or of the prompts with their seed.
-        losses: The digest of the losses, or of the completions with their rewards.
+        batch: The digest of the tokens and targets.
+        losses: The digest of the losses.
         received: The digest of the activations and gradients that came from other pipeline stages.
         sent: The digest of the activations and gradients that went to other pipeline stages.
     """
@@ -190,14 +175,10 @@ class UpdateMessage(StepMessage):
         previous: The digest of the worker's previous update in this run, or of the record with which the run began.
         steps: The steps in the update, which are paid and audited. Without local steps, it is 1.
         claim: The digests of the step claim: the weights, the inputs and the outputs.
-        blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses or
-            the completions.
+        blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses.
         audit_key: The address of the step's audit key (see `verification.proofs`). It is None if the quantized gradient
             is zero, because anybody could derive that key.
-        loss: The mean loss of the step. Only the last stage has one, and GRPO has none.
-        metrics: The rewards of DPO, or the rewards and other metrics of GRPO, sorted by name. Like the loss,
-            verifiers check them against the blob.
-        scores_signature: In GRPO, the submitter's signature of the step's episodes and scores. See `node.exchange`.
+        loss: The mean loss of the step. Only the last stage has one.
         grad_norm: The self-reported norm of this stage's gradient before clipping. It is only logged.
         compute_ms: The self-reported compute time. Workers of similar speed are put into one pipeline.
     """
@@ -209,14 +190,12 @@ class UpdateMessage(StepMessage):
     blob: Digest
     audit_key: Address | None = None
     loss: Loss | None
-    metrics: _Metrics = ()
-    scores_signature: Annotated[Signature | None, _OMIT_NONE] = None
     grad_norm: Annotated[_Metric | None, _OMIT_NONE] = None
     compute_ms: Uint32
 
     def read_metrics(self) -> dict[str, float]:
-        """Return all stated metrics of the step by name."""
-        stated = dict(self.metrics) | {"loss": self.loss, "grad_norm": self.grad_norm}
+        """Return the stated `loss` and `grad_norm`. A value that the update lacks is left out."""
+        stated = {"loss": self.loss, "grad_norm": self.grad_norm}
         return {name: value / PPM for name, value in stated.items() if value is not None}
 
     @property
@@ -239,80 +218,9 @@ class TensorMessage(StepMessage):
 
 
 class DivergedMessage(StepMessage):
-    """The worker got NaN or Inf in this step, or a malformed answer, so it signs no result."""
+    """The worker got NaN or Inf in this step, so it signs no result."""
 
     kind: Literal["diverged"] = "diverged"
-
-
-class ExchangeId(JsonModel):
-    """The batch that a series of questions and answers is about. See `node.exchange`.
-
-    Attributes:
-        run, replica, cursor: See `StepMessage`. In an evaluation, `run` is the checkpoint's digest, `replica` is 0,
-            and `cursor` is the checkpoint's number of steps.
-        position: The steps that all replicas have done before, which rewards get as `trainer_state`.
-        validation_row: The first row of an evaluation's batch, or None for a training step.
-    """
-
-    run: Digest
-    replica: Uint16
-    cursor: Uint32
-    position: Uint32
-    validation_row: Uint32 | None = None
-
-
-class QuestionMessage(_JobMessage):
-    """A worker or a verifier asks the submitter to reset some episodes, to reply to their turns, or to score them.
-
-    Attributes:
-        worker: The lease that asks, or None for a verifier.
-        weights: The digest of the weights that sample the turns.
-        previous: The `digest_answer` of the exchange's previous answer, or None in its first question.
-        blob: The digest of the blob with the new turns.
-    """
-
-    kind: Literal["question"] = "question"
-    worker: LeaseId | None
-    exchange: ExchangeId
-    weights: Digest
-    previous: Digest | None
-    task: Task
-    blob: Digest
-
-    @property
-    def blobs(self) -> tuple[str, ...]:
-        return (self.blob,)
-
-    @property
-    def digest(self) -> str:
-        """The digest of the weights, the batch and the exchange so far. It is the same for all askers and runs."""
-        batch = self.exchange.model_dump(exclude={"run"})
-        return digest_blob(json.dumps([self.job, self.weights, batch, self.previous, self.task, self.blob]).encode())
-
-
-class AnswerMessage(_JobMessage):
-    """The job's answering key responds to a question. Each run that asks it gets a message with the same blob.
-
-    Attributes:
-        question: The question's `QuestionMessage.digest`.
-        blob: The digest of the blob with the answer. With None, the message is a *refusal*, and an answer may follow.
-        metrics: Statistics on the episodes' endings and tool calls. They come with the scores, and are only logged.
-    """
-
-    kind: Literal["answer"] = "answer"
-    exchange: ExchangeId
-    question: Digest
-    blob: Digest | None
-    metrics: _Metrics = ()
-
-    @property
-    def blobs(self) -> tuple[str, ...]:
-        return () if self.blob is None else (self.blob,)
-
-
-def digest_answer(question: QuestionMessage, blob: str) -> str:
-    """Return the digest of an exchange up to an answer, given the digest of the answer's blob."""
-    return digest_blob(bytes.fromhex(question.digest + blob))
 
 
 class EmaHistory(JsonModel):
@@ -475,10 +383,7 @@ class FindingMessage(_JobMessage):
 class ValidationLossMessage(_JobMessage):
     """A verifier has measured the validation loss of a recorded checkpoint, after `steps` steps of this job.
 
-    In DPO, `accuracy_ppm` is the share of validation pairs that the checkpoint ranks correctly, in parts per million,
-    and `chosen_reward` and `rejected_reward` are the mean rewards of the two sides, in millionths.
-    GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
-    If the job's last checkpoint gives NaN or Inf, or the submitter does not score it, `error` has the reason.
+    If the job's last checkpoint gives NaN or Inf, `error` has the reason.
     A mixture also has the loss of each source, in `source_losses`.
     """
 
@@ -486,10 +391,6 @@ class ValidationLossMessage(_JobMessage):
     checkpoint: Digest
     steps: Uint32
     loss: Loss | None
-    accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
-    chosen_reward: Annotated[_Metric | None, _OMIT_NONE] = None
-    rejected_reward: Annotated[_Metric | None, _OMIT_NONE] = None
-    reward: Annotated[_Metric | None, _OMIT_NONE] = None
     error: Annotated[PrintableText, Field(exclude_if=operator.not_)] = ""
     source_losses: Annotated[
         tuple[Loss | None, ...], Field(max_length=MAX_SOURCE_CURVES, exclude_if=operator.not_)
@@ -501,12 +402,8 @@ class ValidationLossMessage(_JobMessage):
             self.steps,
             self.checkpoint,
             loss=_from_millionths(self.loss),
-            accuracy=_from_millionths(self.accuracy_ppm),
-            reward=_from_millionths(self.reward),
             error=self.error,
             source_losses=tuple(_from_millionths(loss) for loss in self.source_losses),
-            chosen_reward=_from_millionths(self.chosen_reward),
-            rejected_reward=_from_millionths(self.rejected_reward),
         )
 
 
@@ -589,8 +486,6 @@ Message = (
     | TensorMessage
     | DivergedMessage
     | QualifyingStepMessage
-    | QuestionMessage
-    | AnswerMessage
     | CutMessage
     | AllClearMessage
     | VoteMessage
@@ -622,7 +517,7 @@ EMPTY_TOPIC: Final = "none"
 
 
 def stage_topic(run: str, stage: int) -> str:
-    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, answers, and its updates."""
+    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, and its updates."""
     return f"{run}.{stage}"
 
 
@@ -638,8 +533,6 @@ def find_topic(message: Message, num_stages: int) -> str:
         if isinstance(message, TensorMessage):
             stage += 1 if message.direction == "forward" else -1
         return stage_topic(message.run, stage)
-    if isinstance(message, QuestionMessage | AnswerMessage):
-        return stage_topic(message.exchange.run, 0)
     if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
     if isinstance(message, AuditMessage):

@@ -275,8 +275,6 @@ def describe_architecture(model: ModelSection) -> str:
 
 def find_unfundable(spec: JobSpec) -> str | None:
     """Return why a pool must not pay for a job, or None. The contract cannot read the job file to check that."""
-    if spec.training.sampling:
-        return "it uses GRPO, whose scores the organizer would sign"
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         return "its base model is a folder, which strangers do not have"
     if spec.tokenizer is None:

@@ -16,7 +16,6 @@ from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
-from sentinel_market.protocol.messages import ExchangeId
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 
@@ -57,7 +56,7 @@ def max_unrecorded_seconds(spec: JobSpec) -> int:
 def max_stall_seconds(spec: JobSpec) -> int:
     """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
     rounds = spec.rounds
-    seconds = spec.max_wait_seconds + rounds.record_seconds + rounds.reply_seconds
+    seconds = spec.max_wait_seconds + rounds.record_seconds
     num_audits = _AWAITED_AUDITS
     if not spec.round_kind.runs_ahead:
         # The workers are idle during all audits of the round, and while a record without work waits a round's time.
@@ -114,12 +113,6 @@ class ReplicaPlan:
     cursor: int
     steps: int
     position: int = 0
-
-    def exchange(self, cursor: int) -> ExchangeId:
-        """Return the id of the questions and answers of the replica's step at a cursor."""
-        return ExchangeId(
-            run=self.run, replica=self.replica, cursor=cursor, position=self.position + cursor - self.cursor
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -89,4 +89,4 @@ def count_priced_samples(spec: JobSpec) -> int:
 
 def _round_seconds(spec: JobSpec) -> int:
     rounds = spec.rounds
-    return rounds.seconds + rounds.reply_seconds + rounds.record_seconds
+    return rounds.seconds + rounds.record_seconds

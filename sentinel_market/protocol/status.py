@@ -32,7 +32,7 @@ State = Literal["checking", "refused", "accepted", "queued", "preparing", "worki
 - queued: A verifier has no room for the job yet, which is nobody's fault.
 - preparing: It is loading the model or the data.
 - working: It trains or verifies, or is ready to.
-- starved, suspended: A verifier waits for the submitter's data or answers. Workers leave a suspended job.
+- starved, suspended: A verifier waits for the submitter's data. Workers leave a suspended job.
 - skipping: A worker does not take the job, or has left it.
 """
 

@@ -176,8 +176,8 @@ def describe_wait(
         )
     if awaits_submitter(job, statuses, contact_seconds):
         return (
-            f"Waiting for the submitter's data or rewards. Keep `sentinel job watch {job.number}` running on the "
-            "machine that posted the job. Otherwise its workers leave, and it closes within a day after that."
+            f"Waiting for the submitter's data. Keep `sentinel job watch {job.number}` running on the machine that "
+            "posted the job. Otherwise its workers leave, and it closes within a day after that."
         )
     if not is_staffed:
         return _describe_vacancy(job, statuses, min_replicas)

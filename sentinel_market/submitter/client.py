@@ -26,7 +26,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.submitter import transfers
-from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.job_handle import UNKNOWN_TEMPLATE, JobHandle, upload_job
@@ -82,17 +81,12 @@ class Client:
     Args:
         key: The name of the identity (an account with its keys) that pays. It may be left out if there is only one.
         settings: The home folder, the network and the password. By default they are read from the environment.
-        answer_from: A GRPO job's answering folder from another machine. The client then follows that job with the
-            folder's key, and needs no identity.
     """
 
-    def __init__(
-        self, key: str = "", settings: Settings | None = None, *, answer_from: str | Path | None = None
-    ) -> None:
-        moved_folder = AnsweringFolder(expand_path(answer_from)) if answer_from else None
-        self._connection = Connection(key, settings or load_settings(), moved_folder)
+    def __init__(self, key: str = "", settings: Settings | None = None) -> None:
+        self._connection = Connection(key, settings or load_settings())
         self._store = self._connection.store
-        # Handles are reused, because each holds its job's history, and any code and checkpoint that `post` gave it.
+        # Handles are reused, because each holds its job's history, and any checkpoint that `post` gave it.
         self._jobs: dict[int, JobHandle] = {}
 
     def __enter__(self) -> Self:
@@ -102,7 +96,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Jobs on a network keep running, but a GRPO job waits for `JobHandle.follow`."""
+        """Close the connections. Jobs on a network keep running."""
         self._connection.close()
 
     @property
@@ -334,8 +328,7 @@ class Client:
     def post(self, quote: Quote, *, wait: bool = True) -> JobHandle:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
-        It is safe to repeat after a crash. If the same request is paid already, this only finishes its upload. A paid
-        GRPO job that is still open is returned too, and `follow` then answers it with the code of this quote.
+        It is safe to repeat after a crash. If the same request is paid already, this only finishes its upload.
 
         If the quote continues an open job of this identity, the earlier job is closed first.
 
@@ -365,12 +358,8 @@ class Client:
             job, spec = paid  # The job file that was paid for may differ from this quote's.
         else:
             self._close_earlier_job(quote)
-            if spec.training.sampling:  # Only GRPO samples.
-                spec = replace(spec, answering_key=AnsweringFolder.create(self._store, quote))
             # Save before paying, so that `_find_resumable_job` recognizes the job after a crash.
-            self._store.save_job(
-                spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
-            )
+            self._store.save_job(spec, quote.source, quote.data, fingerprint=quote.fingerprint)
             job = self._pay_for_job(quote, spec)
 
         # The starting checkpoint is either uploaded (`start_blobs`), or copied by the coordinator from the earlier job
@@ -378,7 +367,7 @@ class Client:
         # earlier call paid, the quote's blobs are newer than the paid job's checkpoint, and cannot be used.
         start_blobs = quote.start_blobs if spec.start == quote.spec.start else ()
         start_from = quote.earlier_job.id if quote.earlier_job and not start_blobs else ""
-        handle = JobHandle(self._connection, job.number, code=quote.request.options.code, start_blobs=start_blobs)
+        handle = JobHandle(self._connection, job.number, start_blobs=start_blobs)
         self._jobs[job.number] = handle
         if not job.is_accepted:
             blobs: list[Blob] = [quote.data, *self._store.read_tokenizer(spec), *start_blobs]
@@ -420,7 +409,7 @@ class Client:
     def _find_resumable_job(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
         """Return the paid job of the same request and its job file, or None if the request is not paid yet.
 
-        An open job can be resumed if its upload is incomplete, or if it is a GRPO job, which always needs answers.
+        An open job can be resumed if its upload is incomplete.
         Its job file may differ from `spec`, because the defaults depend on who is online.
 
         Raises:
@@ -437,10 +426,10 @@ class Client:
         if job is None:
             return None
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
-            needs_submitter = spec.training.sampling or coordinator.get_job_file(job) is None
+            is_uploaded = coordinator.get_job_file(job) is not None
         # The paid job's starting checkpoint must come from the earlier job at the coordinator, or from this quote.
         can_provide_start = earlier_id or specs[job.terms.job_file].start == spec.start
-        if job.is_closed or not needs_submitter or not can_provide_start:
+        if job.is_closed or is_uploaded or not can_provide_start:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"

@@ -16,7 +16,6 @@ from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.utils.settings import Settings
@@ -28,15 +27,13 @@ class Connection:
     """One identity's access to a network. Connections and the key are opened lazily, so a quote needs no password.
 
     Attributes:
-        moved_folder: A GRPO job's answering folder from another machine, whose key replaces the identity.
         store: This machine's copies of job files and data.
         awaiting_refund: The ids of the jobs that `Client.post` has closed, and whose refunds were not due yet.
     """
 
-    def __init__(self, key_name: str, settings: Settings, moved_folder: AnsweringFolder | None) -> None:
+    def __init__(self, key_name: str, settings: Settings) -> None:
         self.settings = settings
-        self.moved_folder = moved_folder
-        self.store = moved_folder or JobStore(settings.data_dir)
+        self.store = JobStore(settings.data_dir)
         self.awaiting_refund: set[str] = set()
         self._key_name = key_name
         self._posters: dict[str, str] = {}  # A cache of the account that has posted each job, by the job's id.
@@ -57,8 +54,7 @@ class Connection:
     @cached_property
     def coordinator(self) -> CoordinatorClient:
         """A client of the coordinator. It signs its requests, so its first use unlocks the key."""
-        key = self.moved_folder.read_key() if self.moved_folder else self.key
-        return self._cleanup.enter_context(connect_coordinator(self.chain, key))
+        return self._cleanup.enter_context(connect_coordinator(self.chain, self.key))
 
     @cached_property
     def identity(self) -> Identity:
@@ -84,7 +80,7 @@ class Connection:
         """Return whether this identity has posted a job, as its submitter or as an organizer."""
         if job.id not in self._posters:
             self._posters[job.id] = submitter.find_poster(self.chain, job)
-        return self.moved_folder is None and self._posters[job.id] == self.identity.account
+        return self._posters[job.id] == self.identity.account
 
     def collect_refund(self, job: Job) -> None:
         """Collect the refund of a job that is over, and tell its submitter if another refund may follow."""

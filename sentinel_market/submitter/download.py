@@ -22,20 +22,16 @@ from sentinel_market.engine.config.manifest import (
     find_weights_offset,
     with_manifest,
 )
-from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import require_valid_architecture
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import checkpoint_file_bytes
-from sentinel_market.engine.steps.payloads import decode_completions, max_update_bytes
 from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.network.retry import retry_outages
 from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.node.outbox import read_blob, store_blob
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.train.output.blobs import WEIGHT_BYTES
 from sentinel_market.utils.blobs import digest_blob
@@ -184,17 +180,6 @@ def download_checkpoint(history: JobHistory, record: int, *, optimizer: bool = T
     """Return the blobs of one checkpoint. See `CheckpointDownload.fetch`."""
     with CheckpointDownload(history, optimizer=optimizer) as download:
         return download.fetch(record)
-
-
-def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:
-    """Return the completions of a step, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
-    require_valid_architecture(history.spec.model)
-    layout = _Layout(history.spec, 0)
-    config = training_config(history.spec)
-    blob = history.coordinator.get_blob(history.job.id, update.blob, max_bytes=max_update_bytes(layout, config))
-    if blob is None:
-        raise _missing(history, "an update")
-    return decode_completions(blob, layout, config)
 
 
 class _Layout(StageLayout):

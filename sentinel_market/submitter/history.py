@@ -15,14 +15,13 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, find_best
-from sentinel_market.engine.config.spec import PPM, ComputeClass
+from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
-    AnswerMessage,
     AuditMessage,
     FindingMessage,
     Message,
@@ -98,7 +97,7 @@ class JobHistory:
         classes: The job's compute classes that each lease states in its updates.
         votes: The votes for the records on the chain, by the record's number and the verifier's account.
         cases: The reports against the job's workers, with their rulings and slashes.
-        metrics: The loss or reward and the other metrics that the workers state, by position. A single
+        metrics: The loss and the other metrics that the workers state, by position. A single
             replica's newest steps may not be recorded yet. A swarm has the mean of each round's merged updates.
     """
 
@@ -135,7 +134,6 @@ class JobHistory:
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
-        self._episode_metrics: dict[tuple[str, int], StepMetrics] = {}  # by (run, cursor), until the update arrives
         # A cache with the metrics of each round. A late update invalidates all rounds since the start of its run.
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._validation: dict[tuple[str, int], ValidationLossMessage] = {}  # by (verifier, steps)
@@ -503,8 +501,6 @@ class JobHistory:
         for signed in messages:
             if isinstance(signed.message, UpdateMessage):
                 self._add_update(signed.signer, signed.message)
-            elif isinstance(signed.message, AnswerMessage):
-                self._add_answer(signed.signer, signed.message)
             elif isinstance(signed.message, AuditMessage):
                 self._add_proof(signed.message)
             else:
@@ -543,16 +539,9 @@ class JobHistory:
                 item for item in self.spec.classes if item.id == update.claim.compute_class
             )
             stages = self._stated.setdefault((update.run, update.cursor), {})
-            episode_metrics = self._episode_metrics.pop((update.run, update.cursor), {})
-            stages.setdefault(members.index(update.worker), {**episode_metrics, **update.read_metrics()})
+            stages.setdefault(members.index(update.worker), update.read_metrics())
             if update.run in self._runs:
                 del self._round_metrics[self._runs[update.run].rounds_before :]
-
-    def _add_answer(self, signer: str, answer: AnswerMessage) -> None:
-        """Keep the metrics that the submitter's environments have measured in a step."""
-        step = answer.exchange.run, answer.exchange.cursor
-        if signer == self.spec.answering_key and self._find_members(*step):
-            self._episode_metrics[step] = {name: value / PPM for name, value in answer.metrics}
 
     def _add_proof(self, proof: AuditMessage) -> None:
         """Keep a valid proof. Its sender is not checked, so that it still counts after a change of hot keys."""

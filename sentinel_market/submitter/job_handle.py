@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from sentinel_market.network.chain import submitter
 from sentinel_market.network.chain.client import ChainClient
@@ -20,7 +20,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
-from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.cost import Cost, read_cost
@@ -29,7 +28,6 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import (
     JobProgress,
     PaceReader,
-    SampleReader,
     awaits_last_loss,
     describe_refusals,
     find_absent_verifiers,
@@ -84,19 +82,11 @@ class JobHandle:
         number: The number of the job, which `Client.job` and the `sentinel job` commands take.
     """
 
-    def __init__(
-        self,
-        connection: Connection,
-        number: int,
-        *,
-        code: dict[str, Any] | None = None,
-        start_blobs: Sequence[Blob] = (),
-    ) -> None:
+    def __init__(self, connection: Connection, number: int, *, start_blobs: Sequence[Blob] = ()) -> None:
         self.number = number
         self._connection = connection
         self._store = connection.store
-        # Only the process that has posted the job has the user's reward functions and the starting checkpoint.
-        self._posted_code = code or {}
+        # Only the process that has posted the job has the starting checkpoint.
         self._start_blobs = start_blobs
         self._history: JobHistory | None = None
         self._shard_upload: transfers.ShardUpload | None = None
@@ -104,19 +94,14 @@ class JobHandle:
     def __repr__(self) -> str:
         return f"JobHandle(number={self.number})"
 
-    def follow(self, interval: float = 2.0, **code: Any) -> Iterator[JobProgress]:
+    def follow(self, interval: float = 2.0) -> Iterator[JobProgress]:
         """Report the job's progress until it is settled, and then collect the refund of its unspent budget.
 
         While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
         stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
 
-        A GRPO job trains only during this loop, which runs its rewards and tools in the calling thread between two
-        reports. So keep the loop's body quick. If another process answers the job, this one only watches.
-
         Args:
             interval: The seconds between two reports.
-            **code: A GRPO job's `rewards`, `environment_factory` and `tools`. They are needed if their files have
-                moved, or if another `Client` posted the job with Python objects instead of paths.
 
         Yields:
             The progress, whether or not it has changed.
@@ -124,37 +109,58 @@ class JobHandle:
         Raises:
             ConfigError: There is no such job, or the identity is not one of its parties.
             JobRefusedError: The verifiers did not accept the job.
-            RewardError: The code has failed, and the job is suspended until you follow it with corrected code.
             DivergedError: Training gave NaN or Inf.
             NoSuccessError: The job is damaged, at most half of its steps were released, or its settling has stopped.
             FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
         """
-        code = self._posted_code | code
-        serve: Callable[[float], object] | None = None
-        with ExitStack() as cleanup:
-
-            def pause(seconds: float, job: Job, spec: JobSpec | None) -> None:
-                """Wait between two reports. For a GRPO job, answer its questions in that time."""
-                nonlocal serve
-                if serve is None and spec and spec.answering_key:
-                    folder = self._connection.moved_folder or AnsweringFolder(
-                        self._store.answering_folder(spec.answering_key)
-                    )
-                    serve = folder.start_answering(self._connection.chain, job, spec, code=code, cleanup=cleanup)
-                if serve:
-                    serve(interval)  # Use the full interval, however long the report has taken.
-                else:
-                    time.sleep(seconds)
-
-            yield from self._follow(interval, pause)
+        chain = self._connection.chain
+        job = submitter.get_job(chain, self.number)
+        progress = JobProgress(steps=job.terms.steps)
+        statuses: tuple[SeenStatus, ...] = ()
+        spec = self._read_spec(job)
+        watch = StallWatch(job, BlockClock(chain.network), record_times=chain.market.list_record_times(job))
+        pace = PaceReader()
+        next_file_check = time.monotonic()
+        while True:
+            next_report = time.monotonic() + interval
+            try:
+                with chain.waiting_at_most(_FOLLOW_RETRY_SECONDS):
+                    if time.monotonic() >= next_file_check:
+                        job = chain.market.get_job(job.id)
+                        self._restore_files(job)
+                        self._connection.collect_due_refunds()
+                        next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
+                    # Read the statuses before the chain, so that no status is newer than the job's state.
+                    statuses = self._connection.coordinator.get_statuses(job.id)
+                    history = self.history()
+                job = history.job
+                spec = history.spec
+                self._upload_shards(job, spec, seconds=interval)
+                source = self._store.read_source(spec.train_spec) or RunSources()
+                progress = read_progress(history, statuses, watch.explain(job, spec, statuses), source)
+                progress = replace(progress, **dict(pace.read(history, progress)))
+                if is_refused(job, statuses) and self._connection.is_own(job):
+                    job = self.close()
+                    progress = replace(progress, wait=None)
+                is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
+                is_settling = not job.is_settled and not find_settling_obstacle(history, statuses)
+            except RecoverableError as error:
+                self._raise_if_stranger(error, job)
+                is_settling = job.payroll.num_samples > 0  # Without its votes, a swarm has no verdict.
+                if is_settling and job.is_over and is_settlement_overdue(job, spec):
+                    raise
+                wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
+                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
+                is_loss_pending = False
+            yield progress
+            if job.is_over and not is_loss_pending and not is_settling:
+                break
+            time.sleep(max(0.0, next_report - time.monotonic()))
+        self._finish(job, statuses)
 
     def wait_for_acceptance(self) -> None:
         """Wait until the verifiers have accepted the job, and its data is uploaded. Raises the errors of `follow`."""
-
-        def pause(seconds: float, _job: Job, _spec: JobSpec | None) -> None:
-            time.sleep(seconds)
-
-        for _ in self._follow(self._connection.chain.network.poll_seconds, pause):
+        for _ in self.follow(self._connection.chain.network.poll_seconds):
             is_accepted = self._history is not None and self._history.job.is_accepted
             if is_accepted and not self.is_uploading():
                 return
@@ -205,7 +211,6 @@ class JobHandle:
             optimizer=optimizer,
             record=record,
             chat_template=chat_template,
-            rollouts=self._store.rollouts_folder(history.job.id),
         )
 
     def close(self) -> Job:
@@ -292,13 +297,13 @@ class JobHandle:
             spec=spec,
             source=source,
             data=data or None,
-            reward_data=self._store.read(spec.data.reward_digest),
             start=start,
             blobs=blobs,
             job=job,
             allowed_workers=job.terms.allowed_workers,
             poster=submitter.find_poster(self._connection.chain, job),
             absent=absent,
+            folder=self._store.read_folder(job.id),
         )
 
     def download_start(self) -> Iterator[Blob]:
@@ -307,64 +312,17 @@ class JobHandle:
         if history.spec.start.checkpoint:
             yield from download_checkpoint(history, 0, optimizer=False)
 
-    def answering_folder(self) -> Path | None:
-        """Return the folder with which any machine can answer a GRPO job that was posted here, or else None."""
-        spec = self._read_spec(submitter.get_job(self._connection.chain, self.number))
-        if spec is None or not spec.answering_key:
-            return None
-        return self._store.answering_folder(spec.answering_key)
+    def remember_folder(self, folder: Path) -> None:
+        """Set the default folder of `sentinel job pull` on this machine. A continued run is written beside it.
+
+        Args:
+            folder: The folder that is to get the job's result.
+        """
+        self._store.save_folder(submitter.get_job(self._connection.chain, self.number).id, folder)
 
     def is_uploading(self) -> bool:
         """Return whether `follow` has begun to upload the shards of the job's data, and has not finished."""
         return self._shard_upload is not None and not self._shard_upload.is_complete
-
-    def _follow(self, interval: float, pause: Callable[[float, Job, JobSpec | None], None]) -> Iterator[JobProgress]:
-        """Run the loop of `follow`, which calls `pause` between two reports."""
-        chain = self._connection.chain
-        job = submitter.get_job(chain, self.number)
-        progress = JobProgress(steps=job.terms.steps)
-        statuses: tuple[SeenStatus, ...] = ()
-        spec = self._read_spec(job)
-        watch = StallWatch(job, BlockClock(chain.network), record_times=chain.market.list_record_times(job))
-        pace = PaceReader()
-        samples = SampleReader(self._store.read, self._store.rollouts_folder(job.id))
-        next_file_check = time.monotonic()
-        while True:
-            next_report = time.monotonic() + interval
-            try:
-                with chain.waiting_at_most(_FOLLOW_RETRY_SECONDS):
-                    if time.monotonic() >= next_file_check:
-                        job = chain.market.get_job(job.id)
-                        self._restore_files(job)
-                        self._connection.collect_due_refunds()
-                        next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
-                    # Read the statuses before the chain, so that no status is newer than the job's state.
-                    statuses = self._connection.coordinator.get_statuses(job.id)
-                    history = self.history()
-                job = history.job
-                spec = history.spec
-                self._upload_shards(job, spec, seconds=interval)
-                progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
-                progress = replace(progress, sample=samples.read(history))
-                progress = replace(progress, **dict(pace.read(history, progress)))
-                if is_refused(job, statuses) and self._connection.is_own(job):
-                    job = self.close()
-                    progress = replace(progress, wait=None)
-                is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
-                is_settling = not job.is_settled and not find_settling_obstacle(history, statuses)
-            except RecoverableError as error:
-                self._raise_if_stranger(error, job)
-                is_settling = job.payroll.num_samples > 0  # Without its votes, a swarm has no verdict.
-                if is_settling and job.is_over and is_settlement_overdue(job, spec):
-                    raise
-                wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
-                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
-                is_loss_pending = False
-            yield progress
-            if job.is_over and not is_loss_pending and not is_settling:
-                break
-            pause(max(0.0, next_report - time.monotonic()), job, spec)
-        self._finish(job, statuses)
 
     def _raise_if_stranger(self, error: RecoverableError, job: Job) -> None:
         """Raise ConfigError if the cause of an error is that this identity has no role in the job."""
@@ -503,7 +461,7 @@ def raise_if_failed(
         raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
     if any(seen.status.state == "suspended" for seen in statuses):
         raise FatalError(
-            f"{ended}, while it waited for its data or its rewards; resume any recorded steps with "
+            f"{ended}, while it waited for its data; resume any recorded steps with "
             "`sentinel job continue`, and keep that command running"
         )
     if job.closes_for_lack_of_workers:

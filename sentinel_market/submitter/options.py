@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Final
@@ -15,7 +15,6 @@ from sentinel_market.engine.config.spec import Steps
 from sentinel_market.protocol import job
 from sentinel_market.protocol.pool import MAX_TITLE_LENGTH, MODEL_REPO_PATTERN
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.utils.errors import ConfigError
 
 MAX_VERIFIERS: Final = 7
 _PARTIES: Final = "Workers and verifiers (on a network)"
@@ -64,12 +63,6 @@ class Options(TrainOptions):
         flag="--allow-workers",
         metavar="ADDRESS",
         comma_separated=True,
-    )
-    open_tools: bool = option(
-        False,
-        "Let any worker choose what your tools are called with. A job with tools needs this or --allow-workers.",
-        group=_PARTIES,
-        inherit="never",
     )
     verifiers: _Addresses = option(
         (),
@@ -151,13 +144,6 @@ class Options(TrainOptions):
         group=_ROUNDS,
         inherit="given",
     )
-    reply_seconds: job.ReplySeconds | None = option(
-        None,
-        "Time that a step of GRPO may wait for your rewards and tools. Workers are paid for it. "
-        "Default: from timing your code on a few rows.",
-        group=_ROUNDS,
-        inherit="given",
-    )
     timeout_seconds: job.Timeout | None = option(
         None,
         "Total delay after which a worker is dropped. Default: 120, plus twice the time to catch up with the job.",
@@ -203,56 +189,46 @@ class Options(TrainOptions):
         metavar="OWNER/NAME",
     )
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._check_pool()
+    def _find_conflicts(self) -> Iterator[str]:
+        yield from super()._find_conflicts()
+        yield from self._find_pool_conflicts()
         if self.compile:
-            raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
+            yield "--compile changes the bits of a step, which verifiers replay; remove it, or add --local"
         if self.save_total_limit:
-            raise ConfigError(
+            yield (
                 f"--save-total-limit is {self.save_total_limit}, but a network keeps and bills every checkpoint of "
                 "--save-steps; use --save-total-limit 0, or --local"
             )
         if self.bits == 32:
-            raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
+            yield "--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local"
         if self.bits == 1 and self.replicas == 1:
-            raise ConfigError("--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2")
+            yield "--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2"
         if self.optimizer == "muon" and self.replicas == 1:
-            raise ConfigError("on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local")
-        if self.reply_seconds and self.objective != "grpo":
-            raise ConfigError(f"--reply-seconds is {self.reply_seconds}, but only GRPO waits for answers; remove it")
+            yield "on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local"
         if self.round_steps is not None and self.replicas > 1:
-            raise ConfigError(
+            yield (
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
                 "use --local-steps instead"
             )
         if self.num_audits is not None and self.replicas > 1:
-            raise ConfigError(
+            yield (
                 f"--num-audits is {self.num_audits}, but a swarm audits one sample for each payment; remove it, or use "
                 "--audit all in its place"
             )
         if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
-            raise ConfigError(
-                f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"
-            )
+            yield f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"
 
-    def _check_pool(self) -> None:
+    def _find_pool_conflicts(self) -> Iterator[str]:
         if not self.crowdfund:
             if self.title or self.about or self.model_repo:
-                raise ConfigError(
-                    "--title, --about and --model-repo describe an open run; add --crowdfund 14d, or remove them"
-                )
+                yield "--title, --about and --model-repo describe an open run; add --crowdfund 14d, or remove them"
             return
         if not re.fullmatch(MODEL_REPO_PATTERN, self.model_repo):
-            raise ConfigError(
-                f"--model-repo is {self.model_repo!r}; name a repository of the Hub, as in alice/my-model"
-            )
+            yield f"--model-repo is {self.model_repo!r}; name a repository of the Hub, as in alice/my-model"
         if not self.title.strip():
-            raise ConfigError('--crowdfund needs a title for its backers; add one, as in --title "An open code model"')
-        if self.objective == "grpo":
-            raise ConfigError("--crowdfund cannot pay for GRPO, whose scores you would sign; pay for the job yourself")
+            yield '--crowdfund needs a title for its backers; add one, as in --title "An open code model"'
         if self.allowed_workers:
-            raise ConfigError(
+            yield (
                 "with --crowdfund, any worker may join and read the data; remove --allow-workers, and do not continue "
                 "a job that had it"
             )

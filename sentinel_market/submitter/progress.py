@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from time import monotonic
 from typing import Final
 
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.protocol.samples import replay_seconds
 from sentinel_market.protocol.settlement import AWAITED_REPLAYS
@@ -24,12 +20,11 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.verdict import Verdict
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence, verifier_statuses
 from sentinel_market.submitter.books import Books
-from sentinel_market.submitter.download import download_completions
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
-from sentinel_market.utils.errors import MalformedError, RecoverableError
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.utils.errors import RecoverableError
 from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
@@ -62,7 +57,7 @@ class JobProgress(TrainProgress):
     failure: str = ""
 
 
-def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wait) -> JobProgress:
+def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wait, source: RunSources) -> JobProgress:
     """Return the progress that a refreshed history shows, without its pace."""
     job = history.job
     steps_before = history.spec.start.steps
@@ -78,7 +73,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         wait=_describe_settling(job) or _add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
-    return add_metrics(progress, history.spec, history.metrics, history.validation)
+    return add_metrics(progress, history.spec, history.metrics, history.validation, source=source)
 
 
 def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
@@ -196,47 +191,3 @@ class PaceReader:
             except RecoverableError:  # A busy web page must not hide the rest of the progress.
                 self._pace = Pace()
         return self._pace
-
-
-class SampleReader:
-    """Downloads the completions of a few steps of a job on a network. Only paid steps can be read.
-
-    Args:
-        read_data: Returns the job's data by its digest, or None if this machine lacks it. Then there are no samples.
-        folder: Where it saves the rollouts.
-    """
-
-    def __init__(self, read_data: Callable[[str], bytes | None], folder: Path) -> None:
-        self._read_data = read_data
-        self._folder = folder
-        self._sample: SampledGroup | None = None
-        self._tried_step = 0
-
-    def read(self, history: JobHistory) -> SampledGroup | None:
-        """Return the newest sample of a refreshed history."""
-        spec = history.spec
-        record = next((record for record in reversed(history.records) if record.work), None)
-        if spec.training.sampling is None or record is None:
-            return self._sample
-        step = record.total_steps
-        if not is_sample_due(spec, step, self._tried_step):
-            return self._sample
-        self._tried_step = step
-        with suppress(RecoverableError, MalformedError):  # A sample is not worth an interruption.
-            signed = history.coordinator.get_message(history.job.id, record.work[0].newest_update)
-            update = None if signed is None else signed.message
-            if not isinstance(update, UpdateMessage) or update.replica >= spec.parallelism.replicas:
-                return self._sample
-            data, reward_data = map(self._read_data, (spec.data.digest, spec.data.reward_digest))
-            if data is None or reward_data is None:
-                return self._sample
-            completions = download_completions(history, update)
-            if completions:
-                prompts = train_batch(
-                    spec, read_corpus(spec, data).with_reward_data(reward_data), update.replica, update.cursor
-                ).prompts
-                assert prompts is not None
-                self._sample = take_sample(
-                    prompts, completions, spec.training.sampling, step=spec.start.steps + step, folder=self._folder
-                )
-        return self._sample

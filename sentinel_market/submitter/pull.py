@@ -42,9 +42,9 @@ from sentinel_market.train.output.record import (
     RECORD_FILE,
     RunRecord,
     RunSources,
+    describe_coverage,
     read_record,
 )
-from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.errors import ConfigError, SentinelError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count, format_duration
@@ -69,7 +69,6 @@ def pull_result(
     optimizer: bool = False,
     record: int | None = None,
     chat_template: str = "",
-    rollouts: Path | None = None,
 ) -> RunRecord:
     """Write a checkpoint of a job as a result. No file appears before all are written.
 
@@ -82,7 +81,6 @@ def pull_result(
         record: The number of the record whose checkpoint is written. By default the newest is written, and then
             each checkpoint of `save_steps` in a subfolder.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
-        rollouts: The folder in which a `SampleReader` has saved episodes of the job.
 
     Raises:
         ConfigError: There is no such record, the base is not the job's, or the folder cannot be written.
@@ -106,21 +104,14 @@ def pull_result(
     if earlier_number is None:
         receipt = _make_receipt(history, number, past.receipts)
         run = _make_run_record(history, receipt, source, past=past)
-        run = run.model_copy(update={"merged": merge and run.model.is_lora})
+        run = run.model_copy(update={"merged": merge and run.model.is_lora, "folder_name": folder.resolve().name})
         if record is None and history.verdict.distrusts_model:
             best = history.find_best_round()
             is_best = best is not None and best.record.checkpoint == run.checkpoint
             run = run.model_copy(update={"continues_from_best": not is_best})
         with download:
             _write_with_best(
-                history,
-                folder,
-                run,
-                receipt=receipt,
-                past=past,
-                download=download,
-                base_folder=base_folder,
-                rollouts=rollouts,
+                history, folder, run, receipt=receipt, past=past, download=download, base_folder=base_folder
             )
     elif optimizer:
         for subfolder in filter(Path.exists, (folder / BEST_FOLDER, *_list_saved(history, folder, number).values())):
@@ -224,7 +215,6 @@ def _write_with_best(
     past: _Past,
     download: CheckpointDownload,
     base_folder: Path,
-    rollouts: Path | None,
 ) -> None:
     """Write a record's checkpoint, and the best one in a subfolder."""
     number = len(receipt.records)
@@ -247,7 +237,6 @@ def _write_with_best(
         for blob in blobs:
             write_blob(staging, blob)
         receipt.write(staging)
-        copy_rollouts(rollouts, staging)
         write_result(staging, run, history.metrics_until(number), base_folder=base_folder, earlier_curves=past.curves)
 
 
@@ -325,7 +314,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
     failures = [history.describe_verdict()] if history.verdict.distrusts_model else []
     provenance = _describe_provenance(history, receipt)
     if past.receipts:
-        provenance |= _describe_run(history, receipt, past)
+        provenance |= _describe_run(history, receipt, past, source)
     provenance["cost of the run" if past.receipts else "cost of the job"] = str(read_cost(history))
     return RunRecord(
         spec=receipt.spec.train_spec,
@@ -333,8 +322,6 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
         end=receipt.end,
         first_loss=first.get("loss"),
         last_loss=last.get("loss"),
-        first_reward=first.get("reward"),
-        last_reward=last.get("reward"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
         provenance=provenance,
         warnings=(*failures, *receipt.warnings()),
@@ -364,7 +351,7 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
     return rows
 
 
-def _describe_run(history: JobHistory, receipt: Receipt, past: _Past) -> dict[str, str]:
+def _describe_run(history: JobHistory, receipt: Receipt, past: _Past, source: RunSources) -> dict[str, str]:
     """Return the rows that make a successor's card describe the whole run, instead of its last job."""
     spec = receipt.spec
     receipts = (*past.receipts, receipt)
@@ -378,12 +365,15 @@ def _describe_run(history: JobHistory, receipt: Receipt, past: _Past) -> dict[st
         "workers' pay": str(sum_books([*books, history.books])),
     }
     unit = "round" if spec.training.has_local_steps else "step"
-    for title, curve in ((f"loss in the first {unit}", "train/loss"), ("validation loss before", "eval/loss")):
+    first_losses = (
+        (f"loss in the first {unit}", "train/loss", ""),
+        ("validation loss before", "eval/loss", f", on {describe_coverage(spec, source)}"),
+    )
+    for title, curve, coverage in first_losses:
         points = [point for point in past.curves if point[0] == curve]
         if points:
-            rows[title] = f"{past.curves[min(points)]:.4f}"
+            rows[title] = f"{past.curves[min(points)]:.4f}{coverage}"
     for job in receipts:
-        assert job.statement is not None
         rows[f"job {job.job_number}"] = (
             f"{format_count(job.steps, 'step')} of this model, at a learning rate of up to "
             f"{job.spec.training.learning_rate:g}. It is {job.statement.verdict.describe()}."

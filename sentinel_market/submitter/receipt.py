@@ -28,6 +28,8 @@ from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
 
 RECEIPT_FILE: Final = "receipt.json"
+_OLDEST_VERSION: Final = 34
+"""The protocol version of the oldest receipt that can be read."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +58,7 @@ class Receipt(BaseModel):
         threshold: The number of them that must sign a record.
         allowed_workers: The only accounts that could read the job's data. The list is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
-        statement: The job's verdict, books and samples when the result was written. A receipt of 0.28 has none.
+        statement: The job's verdict, books and samples when the result was written.
         signers: The workers with steps in those records, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
@@ -66,8 +68,7 @@ class Receipt(BaseModel):
             is in this model, or with its acceptance if the run has discarded all its steps.
     """
 
-    # The receipts of 0.28 have more fields, for a kind of audit that is gone.
-    model_config = ConfigDict(extra="ignore", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True)
 
     job_id: Digest
     job_number: int
@@ -77,7 +78,7 @@ class Receipt(BaseModel):
     threshold: int
     allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
-    statement: Statement | None = None
+    statement: Statement
     signers: tuple[UpdateSigner, ...]
     unaudited: tuple[UnauditedSteps, ...] = ()
     due_records: int
@@ -117,7 +118,7 @@ class Receipt(BaseModel):
                 f"This result lacks the proof of {format_count(num_pending, 'audit')}, which it lists as not due yet. "
                 f"For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
-        if self.statement and any(sample.outcome is Outcome.PENDING for sample in self.statement.samples):
+        if any(sample.outcome is Outcome.PENDING for sample in self.statement.samples):
             warnings.append(
                 f"Job {self.job_number} is not settled yet, so its last audits may still find false steps or damage. "
                 f"For its verdict, run `sentinel job pull {self.job_number} FOLDER` again later."
@@ -143,9 +144,8 @@ class Receipt(BaseModel):
             if update.signer == keys.get(update.message.worker) and ledger.is_recorded(update):
                 ledger.add_proof(proof, update)
                 counted.append(proof)
-        samples = self.statement.samples if self.statement else ()
         accounts = {signer.worker: signer.account for signer in self.signers}
-        audits = ledger.tally(samples, accounts, due_records=self.due_records)
+        audits = ledger.tally(self.statement.samples, accounts, due_records=self.due_records)
         return self.model_copy(update={"audits": tuple(audits), "proofs": tuple(counted)})
 
     def rounds(self) -> list[RecordedRound]:
@@ -163,6 +163,16 @@ class Receipt(BaseModel):
         (folder / RECEIPT_FILE).write_text(self.model_dump_json(indent=1) + "\n", encoding="utf-8")
 
 
+class _SpecVersion(BaseModel):
+    version: int
+
+
+class _ReceiptVersion(BaseModel):
+    """The part of a receipt that every release has."""
+
+    spec: _SpecVersion
+
+
 def is_start(start: StartSection, end: StartSection) -> bool:
     """Return whether a job starts where another has ended. A successor may set the other fields anew."""
     return (start.checkpoint, start.steps) == (end.checkpoint, end.steps)
@@ -173,6 +183,11 @@ def read_receipt(folder: Path) -> Receipt | None:
     path = folder / RECEIPT_FILE
     if not path.is_file():
         return None
+    if parse_result_file(path, _ReceiptVersion).spec.version < _OLDEST_VERSION:
+        raise ConfigError(
+            f"{path} is from release 0.29 or earlier, and this release cannot check it; use release 0.29 for its job, "
+            "or use the folder without a network, as with `sentinel generate`"
+        )
     receipt = parse_result_file(path, Receipt)
     receipt.spec.checked()
     for earlier in receipt.predecessors:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,33 +19,29 @@ class JobStore(RunStore):
     """A `RunStore` that also has job files.
 
     An empty file named `FINGERPRINT.DIGEST.request` links a `Quote.fingerprint` to the digest of its job file.
-    The folder `JOB_ID.rollouts` has the episodes that were downloaded while a job was followed.
+    The file `JOB_ID.out` has the path of the folder for which a job was posted.
     """
 
     def save_job(
-        self,
-        spec: JobSpec,
-        source: RunSources,
-        data: bytes,
-        *,
-        fingerprint: str,
-        reward_data: bytes = b"",
-        tokenizer: bytes = b"",
+        self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str, tokenizer: bytes = b""
     ) -> None:
         """Keep a job that is about to be posted."""
-        self.save(spec.train_spec, source, data, reward_data=reward_data)
+        self.save(spec.train_spec, source, data)
         if tokenizer:
             write_atomically(self.folder / digest_blob(tokenizer), tokenizer)
         write_atomically(self.folder / spec.digest(), spec.to_bytes())
         write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
 
-    def rollouts_folder(self, job_id: str) -> Path:
-        """Return the folder of a job's saved rollouts, which may not exist."""
-        return self.folder / f"{job_id}.rollouts"
+    def save_folder(self, job_id: str, folder: Path) -> None:
+        """Keep the path of the folder that is to get a job's result."""
+        write_atomically(self.folder / f"{job_id}.out", os.fsencode(folder.absolute()))
 
-    def answering_folder(self, answering_key: str) -> Path:
-        """Return the place of a GRPO job's `AnsweringFolder`, which may not exist."""
-        return self.folder / f"{answering_key}.answering"
+    def read_folder(self, job_id: str) -> Path | None:
+        """Return the path of `save_folder`, or None if the job was posted elsewhere."""
+        try:
+            return Path(os.fsdecode((self.folder / f"{job_id}.out").read_bytes()))
+        except FileNotFoundError:
+            return None
 
     def read_tokenizer(self, spec: JobSpec) -> list[bytes]:
         """Return the blob of a job's tokenizer in a list, or an empty list if the job or this machine has none."""

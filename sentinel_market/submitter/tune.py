@@ -28,7 +28,7 @@ from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.keywords import keyword_errors
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
-from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, RewardError, SentinelError
+from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, SentinelError
 from sentinel_market.utils.settings import Settings, load_settings
 
 
@@ -79,7 +79,7 @@ def train_on_network(
     report_to: Collection[str] = (),
     resume_flags: str = "",
 ) -> tuple[JobHandle, Cost | None]:
-    """Post a job, follow it, and write its result. After Ctrl-C the job keeps running, but a GRPO job waits.
+    """Post a job, follow it, and write its result. After Ctrl-C the job keeps running.
 
     Args:
         resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
@@ -127,8 +127,8 @@ def post_and_follow(
             terminal.print(
                 f"Job {job.number} is posted. Watch it in a browser: {client.coordinator.url}/#/job/{job.number}"
             )
-            if spec.training.sampling:
-                terminal.print(f"To answer it from another machine, move {job.answering_folder()}")
+            with suppress(RecoverableError):  # A default for later commands is no reason to stop following.
+                job.remember_folder(folder)
             with ProgressPrinter(terminal) as printer:
                 for progress in job.follow():
                     printer.show(progress)
@@ -140,16 +140,13 @@ def post_and_follow(
             for paragraph in describe_optimizer_state(folder, job.number):
                 terminal.print_paragraph(paragraph)
         except KeyboardInterrupt:
-            if spec.training.sampling:
-                terminal.print(f"\nJob {job.number} trains only while you follow it.")
-            else:
-                terminal.print(f"\nJob {job.number} keeps running in the background.")
+            terminal.print(f"\nJob {job.number} keeps running in the background.")
             if job.is_uploading():
                 terminal.print("Its data is not all uploaded. It waits up to a day for you to follow it again.")
             terminal.print(f"  follow it:      sentinel job watch {job.number} {key}\n{pull}")
             terminal.print(f"  stop it:        sentinel job close {job.number} {key}")
             raise
-        except (JobRefusedError, RewardError):
+        except JobRefusedError:
             raise
         except NoSuccessError:
             try:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.submitter import list_predecessors
@@ -24,9 +23,6 @@ from sentinel_market.utils.errors import (
     MalformedError,
 )
 from sentinel_market.utils.text import format_count
-
-_STATEMENT_VERSION: Final = 30
-"""The first protocol version whose receipts have a `Statement`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +41,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         chain: A client of the job's chain, or None to skip the comparison with it.
 
     Raises:
-        UserError: The folder is not a result, or its receipt is damaged.
+        UserError: The folder is not a result, or its receipt is damaged or too old.
     """
     problems = find_changes(folder)
     if problems:
@@ -92,13 +88,12 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         sentences.append("The chain confirms the job's settings, verifiers, workers and records.")
         if receipt.predecessors:
             sentences.append("It confirms the same for the earlier jobs, and that one pool has paid for them all.")
-    if current and receipt.statement:
+    if current:
         if not receipt.statement.can_precede(current):
             problems.append("the job on the chain has other pay")
         sentences += _compare_statements(receipt.job_number, receipt.statement, current)
     for earlier, actual in earlier_statements:
-        if earlier.statement:
-            sentences += _compare_statements(earlier.job_number, earlier.statement, actual)
+        sentences += _compare_statements(earlier.job_number, earlier.statement, actual)
 
     if problems:
         return ResultCheck(problems=tuple(problems))
@@ -135,18 +130,14 @@ def _find_contradictions(receipt: Receipt) -> list[str]:
             if (round_.record.job, round_.record.parent) != (receipt.job_id, round_.plan.parent):
                 differences.append(f"record {round_.number} does not follow the record before it")
         counted = receipt.with_proofs(receipt.proofs)
-        if counted.proofs != receipt.proofs or (receipt.statement and counted.audits != receipt.audits):
+        if counted.proofs != receipt.proofs or counted.audits != receipt.audits:
             differences.append(f"{RECEIPT_FILE} states other audits than the proofs of its paid updates show")
     except MalformedError as error:
         differences.append(f"{RECEIPT_FILE} is invalid: {error}")
-    if receipt.statement:
-        contradictions = receipt.statement.find_contradictions(receipt.spec)
-        if receipt.statement.recorded_steps < receipt.steps:
-            contradictions.append("the pay of fewer steps than the model has")
-        differences += [f"{RECEIPT_FILE} states {contradiction}" for contradiction in contradictions]
-    elif receipt.spec.version >= _STATEMENT_VERSION:
-        differences.append(f"{RECEIPT_FILE} lacks the job's books and verdict")
-    return differences
+    contradictions = receipt.statement.find_contradictions(receipt.spec)
+    if receipt.statement.recorded_steps < receipt.steps:
+        contradictions.append("the pay of fewer steps than the model has")
+    return differences + [f"{RECEIPT_FILE} states {contradiction}" for contradiction in contradictions]
 
 
 def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
@@ -184,7 +175,7 @@ def _compare_predecessors(receipt: Receipt, chain: ChainClient) -> list[str]:
     differences = []
     for earlier in receipt.predecessors:
         problems = differences_from_chain(earlier, chain)
-        if earlier.statement and not earlier.statement.can_precede(_read_statement(chain, earlier.job_id)):
+        if not earlier.statement.can_precede(_read_statement(chain, earlier.job_id)):
             problems.append("the job on the chain has other pay")
         differences += [f"for job {earlier.job_number}, {problem}" for problem in problems]
     return differences
@@ -212,8 +203,6 @@ def _read_statement(chain: ChainClient, job_id: str) -> Statement:
 
 def _describe_statement(receipt: Receipt) -> list[str]:
     statement = receipt.statement
-    if statement is None:
-        return ["NOT CHECKED: the pay, and which audits were owed, because an earlier version has written the receipt."]
     return [
         f"By its receipt, job {receipt.job_number} is {statement.verdict.describe()}.",
         f"Its books balance. The workers' pay: {statement.books}.",

@@ -1,4 +1,4 @@
-"""What a user's own machine does: data, rewards, planning, the training loop, evaluation and output.
+"""What a user's own machine does: data, planning, the training loop, evaluation and output.
 
 Workers and verifiers never import this package, so a change here cannot get anybody slashed. Steps are computed by
 `sentinel_market.engine`.
@@ -12,10 +12,10 @@ as a new run in a new folder (`planning.continuation`).
 
 Each of the remaining modules imports only those listed before it:
 
+- `metrics` compares an answer with its reference.
 - `options` declares the user's options, and `keywords` adapts error messages to the Python API.
-- `rewards` scores completions, with built-in rules or with Python functions.
 - `data` turns a dataset into token sequences.
 - `output` writes and reads result folders, and the state of an unfinished run.
-- `evaluation` generates answers, and has the metrics, the progress and the trackers.
+- `evaluation` generates answers, scores them, and has the progress and the trackers.
 - `planning` resolves the options for a model, its data and a machine.
 """

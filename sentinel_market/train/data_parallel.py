@@ -4,15 +4,9 @@ The run's own process trains on the first device. Each other device has a child 
 process computes the update of one replica, broadcasts it with `torch.distributed`, and applies the mean of all updates.
 So all processes hold the same weights, and only the first evaluates and saves them.
 
-A peer sends *calls* to the first process, and waits for the answer:
-
-| call                      | meaning                                                                          |
-|---------------------------|----------------------------------------------------------------------------------|
-| `join`                    | The peer has built its model, and is ready to join the process group.            |
-| `reset`, `reply`, `score` | The methods of a `Responder`. The user's code runs only in the first process.    |
-| `finish`                  | The peer has computed its update, and is ready to broadcast. It has the metrics. |
-
-No process begins a collective until all are ready for it, and the first process kills the peers after any error.
+A peer reports to the first process when it has built its model, and whenever it has computed an update. It then waits
+for the answer. So no process begins a collective until all are ready for it. The first process kills the peers after
+any error.
 """
 
 from __future__ import annotations
@@ -21,25 +15,20 @@ import logging
 import os
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from pickle import PickleBuffer
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import torch.distributed as dist
-from torch import Tensor
 
 from sentinel_market.engine.compute.device import find_backend, is_cpu, use_loopback
-from sentinel_market.engine.config.metrics import StepMetrics
 from sentinel_market.engine.conformance.self_test import prepare_child
-from sentinel_market.engine.steps.episodes import MakeResponder, NextParts, Responder
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.engine.steps.step import StepCallback
 from sentinel_market.engine.values.batches import Batch
-from sentinel_market.engine.values.completions import Episode, LiveEpisodes
 from sentinel_market.train.device_trainer import DeviceTrainer, ReplicaUpdate, StageGradients, TrainerSetup
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, ask_parent
@@ -51,25 +40,13 @@ log = logging.getLogger(__name__)
 _POLL_SECONDS: Final = 0.001
 _ADVICE: Final = "run the same command again to resume"
 _NCCL_ADVICE: Final = f"direct copies between GPUs hang on some boards, so set NCCL_P2P_DISABLE=1, and {_ADVICE}"
-_AFTER_EPISODES: Final = ("score", "finish")
-"""After one of these calls, a peer has no episode that waits for an answer."""
-
-
-@dataclass
-class _Peer:
-    """A child process, and the state of its current step."""
-
-    rank: int
-    process: ChildProcess
-    last_call: str = ""
-    responder: Responder | None = None
 
 
 class Peers:
     """The processes of all devices but the first. They build their models as soon as this is created. Close it.
 
     Args:
-        data: The corpus's file, which lacks the private data of the rewards.
+        data: The corpus's file.
         blobs: As in `DeviceTrainer`.
 
     Raises:
@@ -78,7 +55,7 @@ class Peers:
 
     def __init__(self, setup: TrainerSetup, data: bytes, blobs: Sequence[Blob]) -> None:
         self._setup = setup
-        self._peers: list[_Peer] = []
+        self._processes: dict[int, ChildProcess] = {}  # The key is the rank.
         self._group: _Group | None = None
         # A PickleBuffer avoids a copy. Plain bytes are not wrapped: they would arrive read-only, and torch would warn.
         buffers = [blob if isinstance(blob, bytes) else PickleBuffer(blob) for blob in blobs]
@@ -89,14 +66,12 @@ class Peers:
                     process = ChildProcess(preload=[__name__])
                     cleanup.callback(process.close)
                     process.send((_train_peer, (setup, data, buffers, rank, self._rendezvous)))
-                self._peers.append(_Peer(rank, process))
+                self._processes[rank] = process
             self._cleanup = cleanup.pop_all()
 
     def join(self) -> None:
         """Wait until all peers have built their models, and form the process group."""
-        for peer in self._peers:
-            self._receive(peer)
-        self._release()
+        self._gather_reports()
         self._group = _Group(self._setup, 0, self._rendezvous)
         self._cleanup.callback(self._group.abort)
 
@@ -104,69 +79,33 @@ class Peers:
         """Abort the collectives, and kill the peers. A second call does nothing."""
         self._cleanup.close()
 
-    def compute(
-        self,
-        trainer: DeviceTrainer,
-        batches: Sequence[Batch],
-        *,
-        make_responder: MakeResponder,
-        after_local_step: StepCallback,
-    ) -> list[ReplicaUpdate]:
-        """Compute the first batch while each peer computes its own, and return all updates in the order of the batches.
+    def compute(self, trainer: DeviceTrainer, batch: Batch, after_local_step: StepCallback) -> list[ReplicaUpdate]:
+        """Compute the first device's batch while each peer computes its own, and return all updates by rank.
 
         Raises:
             NonFiniteError: Training has diverged on any device.
-            RewardError: A reward or the environment has failed.
         """
         assert self._group is not None
-        sampling = trainer.config.sampling
-        metrics: dict[int, StepMetrics] = {}
-
-        def answer(last_calls: Collection[str]) -> bool:
-            """Serve one call of each peer whose last call is not in `last_calls`. Return whether any was served."""
-            waiting = [peer for peer in self._peers if peer.last_call not in last_calls]
-            for peer in waiting:
-                args = self._receive(peer)
-                prompts = batches[peer.rank].prompts
-                if peer.last_call == "finish":
-                    [metrics[peer.rank]] = args
-                    continue
-                if peer.last_call == "reset" and prompts and sampling:
-                    peer.responder = make_responder(prompts, sampling, sampling.group_size)
-                self._send(peer, getattr(peer.responder, peer.last_call)(*args))
-            return bool(waiting)
-
-        def make_leading_responder(*args: Any) -> Responder:
-            return _LeadingResponder(make_responder(*args), answer)
-
-        own = trainer.compute(batches[0], make_leading_responder, after_local_step)
-        while answer(["finish"]):
-            pass
-        self._release()
+        own = trainer.compute(batch, after_local_step)
+        reports = self._gather_reports()
         gradients = self._group.exchange(own.gradients, self._require_running)
-        return [own, *(ReplicaUpdate(gradients[peer.rank], metrics[peer.rank]) for peer in self._peers)]
+        return [own, *(ReplicaUpdate(gradients[rank], metrics) for rank, (metrics,) in reports.items())]
 
-    def _receive(self, peer: _Peer) -> Sequence[Any]:
-        """Wait for a peer's next call, and return its arguments."""
-        with self._failure_of(peer.rank):
-            call: Sequence[Any] = peer.process.receive()
-        peer.last_call = call[0]
-        return call[1:]
-
-    def _send(self, peer: _Peer, answer: object) -> None:
-        with self._failure_of(peer.rank):
-            peer.process.send(answer)
-
-    def _release(self) -> None:
-        """Answer `join` or `finish`, after which all processes begin a collective."""
-        for peer in self._peers:
-            peer.last_call = ""
-            self._send(peer, None)
+    def _gather_reports(self) -> dict[int, Sequence[Any]]:
+        """Return each peer's arguments of `ask_parent` by rank, and answer all peers, which then begin a collective."""
+        reports = {}
+        for rank, process in self._processes.items():
+            with self._failure_of(rank):
+                reports[rank] = process.receive()
+        for rank, process in self._processes.items():
+            with self._failure_of(rank):
+                process.send(None)
+        return reports
 
     def _require_running(self) -> None:
-        for peer in self._peers:
-            with self._failure_of(peer.rank):
-                peer.process.require_running()
+        for rank, process in self._processes.items():
+            with self._failure_of(rank):
+                process.require_running()
 
     @contextmanager
     def _failure_of(self, rank: int) -> Iterator[None]:
@@ -174,43 +113,6 @@ class Peers:
             yield
         except ProcessFailedError as error:
             raise ProcessFailedError(f"{self._setup.devices[rank]} has stopped, because {error}; {_ADVICE}") from None
-
-
-@dataclass(frozen=True)
-class _LeadingResponder(Responder):
-    """The responder of the first device. After each of its own turns, it lets `answer` serve a turn of each peer."""
-
-    own: Responder
-    answer: Callable[[Collection[str]], bool]
-
-    def reset(self) -> list[list[int]]:
-        openings = self.own.reset()
-        self.answer(_AFTER_EPISODES)
-        return openings
-
-    def reply(self, live: LiveEpisodes) -> NextParts:
-        replies = self.own.reply(live)
-        self.answer(_AFTER_EPISODES)
-        return replies
-
-    def score(self, episodes: Sequence[Episode]) -> Tensor:
-        scores = self.own.score(episodes)
-        while self.answer(_AFTER_EPISODES):  # Otherwise the peers would wait for this device's backward pass.
-            pass
-        return scores
-
-
-class _PeerResponder(Responder):
-    """The responder of a peer, which asks the first process."""
-
-    def reset(self) -> list[list[int]]:
-        return cast("list[list[int]]", ask_parent("reset"))
-
-    def reply(self, live: LiveEpisodes) -> NextParts:
-        return cast("NextParts", ask_parent("reply", live))
-
-    def score(self, episodes: Sequence[Episode]) -> Tensor:
-        return cast("Tensor", ask_parent("score", episodes))
 
 
 class _Group:
@@ -272,11 +174,11 @@ def _train_peer(setup: TrainerSetup, data: bytes, blobs: Sequence[Blob], rank: i
     """Train one replica in a child process, until the run ends."""
     prepare_child(setup.devices[rank])
     trainer = DeviceTrainer(setup, read_corpus(setup.replica_spec, data), blobs, rank=rank)
-    ask_parent("join")
+    ask_parent()
     group = _Group(setup, rank, rendezvous)
     while batches := trainer.read_batches():
-        update = trainer.compute(batches[rank], lambda *_: _PeerResponder())
-        ask_parent("finish", update.metrics)
+        update = trainer.compute(batches[rank])
+        ask_parent(update.metrics)
         try:
             gradients = group.exchange(update.gradients)
         except ProcessFailedError as error:

@@ -23,16 +23,13 @@ from sentinel_market.engine.conformance.self_test import check_optimizer, enter_
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
-from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import encode_merged
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.step import StepCallback, compute_pipeline_updates, join_stage_updates
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.estimates.placement import make_stage, require_free_memory
 from sentinel_market.train.planning.local import list_local_plans
@@ -68,11 +65,10 @@ class TrainedState:
 
 @dataclass(frozen=True)
 class ReplicaUpdate:
-    """What one replica has computed from its batch. Only GRPO has `completions`."""
+    """What one replica has computed from its batch."""
 
     gradients: StageGradients
     metrics: StepMetrics
-    completions: Completions | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,9 +137,7 @@ class DeviceTrainer:
         replicas = range(min(config.replicas, config.steps - steps))
         return [train_batch(self._spec, self.corpus, replica, steps // config.replicas) for replica in replicas]
 
-    def compute(
-        self, batch: Batch, make_responder: MakeResponder, after_local_step: StepCallback = lambda _: None
-    ) -> ReplicaUpdate:
+    def compute(self, batch: Batch, after_local_step: StepCallback = lambda _: None) -> ReplicaUpdate:
         """Compute a replica's update.
 
         If memory runs out, it tries again: first recomputing all layers, then with the optimizer on the host, and last
@@ -151,7 +145,6 @@ class DeviceTrainer:
 
         Raises:
             NonFiniteError: Training has diverged.
-            RewardError: A reward or the environment has failed.
         """
 
         def compute_once() -> ReplicaUpdate:
@@ -160,13 +153,12 @@ class DeviceTrainer:
                 [checkpoint.weights for checkpoint in self.state.checkpoints],
                 batch,
                 config=self.config,
-                make_responder=make_responder,
                 after_local_step=after_local_step,
             )
             joined = join_stage_updates(updates)
-            metrics = step_metrics(joined, self.config) | {"grad_norm": joined.grad_norm}
+            assert joined.loss is not None
             gradients = [update.gradient for update in updates if update.gradient is not None]
-            return ReplicaUpdate(gradients, metrics, joined.completions)
+            return ReplicaUpdate(gradients, {"loss": joined.loss, "grad_norm": joined.grad_norm})
 
         def run_step() -> ReplicaUpdate:
             has_optimizer_on_gpu = not is_cpu(self._optimizer_device)
@@ -229,8 +221,6 @@ class DeviceTrainer:
         self.state = replace(self.state, checkpoints=[checkpoint.to(device) for checkpoint in self.state.checkpoints])
         for stage in self.stages:
             stage.decay_mask = stage.decay_mask.to(device)
-        if self.corpus.reference_adapter is not None:
-            self.corpus = replace(self.corpus, reference_adapter=self.corpus.reference_adapter.to(device))
 
     def _apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
         config = self.config

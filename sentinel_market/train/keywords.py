@@ -1,14 +1,17 @@
-"""Helpers for the Python API. They check the model's name, and rewrite the flags in error messages as keywords."""
+"""Helpers for the Python API. They check the arguments, and rewrite the flags in error messages as keywords.
+
+Nothing here imports torch, so a mistake is reported at once.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
-from sentinel_market.engine.config.fields import get_options
+from sentinel_market.engine.config.fields import Problems, get_options, validate_values
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError, SentinelError
 
@@ -29,7 +32,7 @@ _QUOTE_OR_FLAG: Final = r"""(?x)
       (?: [ ] (?:
           (?P<literal> '[^']*' | \d+ (?:\.\d+)? )                 # Its value, which Python writes in the same way,
         | (?P<text> (?: \w+= | [A-Z]{2} | \d | cuda ) \S*?        # or in quotes.
-            | cpu | native | portable | lora | full | sft | dpo | grpo | nf4 | fp32 | wsd | number | fold-system )
+            | cpu | native | portable | lora | full | nf4 | fp32 | wsd | number | fold-system )
       ) (?= [.,;)]* (?:\s|$) ) )?
 """
 
@@ -54,6 +57,33 @@ def keyword_errors(options_class: type = TrainOptions) -> Iterator[None]:
     except SentinelError as error:
         error.args = (re.sub(_QUOTE_OR_FLAG, translate, str(error)),)
         raise
+
+
+def check_arguments(
+    model: object, values: Mapping[str, Any], options_class: type, names: Collection[str] | None = None
+) -> None:
+    """Raise one ConfigError for all that is wrong with a call's model and keywords. See `validate_values`."""
+    problems = Problems()
+    with problems.collect():
+        require_model_name(model)
+    with problems.collect():
+        validate_values(options_class, values, names)
+    with keyword_errors(options_class):
+        problems.raise_if_any()
+
+
+def check_run(model: object, values: Mapping[str, Any], options_class: type[TrainOptions]) -> None:
+    """Check the arguments of a new run, whose options must also fit each other. Raises ConfigError."""
+    check_arguments(model, values, options_class)
+    with keyword_errors(options_class):
+        options_class(**values)
+
+
+def check_changes(folder: object, changes: Mapping[str, Any]) -> None:
+    """Check the arguments of a continued run, which also takes `data`, and None for "unchanged". Raises ConfigError."""
+    known = get_options(TrainOptions)
+    unchecked = {"data", *(name for name in known if changes.get(name) is None)}
+    check_arguments(folder, {name: value for name, value in changes.items() if name not in unchecked}, TrainOptions)
 
 
 def require_model_name(model: object) -> str:

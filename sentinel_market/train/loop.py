@@ -7,40 +7,32 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, average_metrics
-from sentinel_market.engine.config.rewards import TrainerState
-from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.loss_check import HARMFUL_ROUNDS
 from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
-from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.train.data.trained_rows import export_trained
 from sentinel_market.train.data_parallel import Peers
 from sentinel_market.train.device_trainer import DeviceTrainer, TrainerSetup
-from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
-from sentinel_market.train.output.rollouts import ROLLOUTS_FOLDER, copy_rollouts
-from sentinel_market.train.output.run_warnings import LEFT_OUT_UPDATES
+from sentinel_market.train.output.run_warnings import LEFT_OUT_UPDATES, is_worse
 from sentinel_market.train.output.state import RunFolder, RunState
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.train.planning.resume import describe_command, read_own_state, resumed_training
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, SentinelError
 from sentinel_market.utils.mapped import Blob
@@ -72,7 +64,6 @@ class LocalRun:
         self._command = describe_command(plan)
         self._save_total_limit = plan.request.options.save_total_limit
         self._saved_steps = 0
-        self._sampled_step = 0
         self._start_rows: int | None = None
         self.metrics: dict[int, StepMetrics] = {}
         self.validation: tuple[ValidationPoint, ...] = ()
@@ -81,9 +72,6 @@ class LocalRun:
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
             self._round_steps = spec.parallelism.replicas * spec.training.local_steps
-            self._new_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
-            self._responders: dict[int, EnvironmentResponder] = {}  # The key is `Prompts.index`.
-            cleanup.callback(self._close_responders)
             blobs = self._restore(plan)
             cleanup.callback(self._forget_if_untrained)
             require_base_model(spec.model)
@@ -106,7 +94,6 @@ class LocalRun:
             self._folder.delete_result()
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
-        self._sample: SampledGroup | None = None
         self._show = show
         self._warnings: tuple[str, ...] = ()  # Set on divergence. `output.run_warnings` adds all other warnings.
         self._pace = PaceEstimator(spec.step_tokens)
@@ -136,7 +123,6 @@ class LocalRun:
 
         Raises:
             DivergedError: A step gave NaN or Inf, or the run is damaged. `write_result` still writes the steps so far.
-            RewardError: A reward has failed.
             ProcessFailedError: The process of another device has failed.
         """
         if self._is_evaluation_due():
@@ -229,19 +215,6 @@ class LocalRun:
         self._stop_training()
         self._cleanup.close()
 
-    def _make_responder(self, prompts: Prompts, sampling: SamplingSection, group_size: int) -> EnvironmentResponder:
-        if prompts.index in self._responders:  # It is still open if the model has failed in mid-episode.
-            self._responders[prompts.index].close()
-        # The batch's own `trainer_state` counts each step once per device. Rewards get the steps that the user sees.
-        before = self.spec.start.steps
-        prompts = replace(prompts, trainer_state=TrainerState(before + self.steps, before + self.spec.training.steps))
-        self._responders[prompts.index] = self._new_responder(prompts, sampling, group_size)
-        return self._responders[prompts.index]
-
-    def _close_responders(self) -> None:
-        while self._responders:
-            self._responders.popitem()[1].close()
-
     def _stop_training(self) -> None:
         """Free the model on all devices. The newest checkpoint stays in memory."""
         if self._peers:
@@ -250,8 +223,9 @@ class LocalRun:
 
     def _read_progress(self, steps: int, metrics: dict[int, StepMetrics]) -> TrainProgress:
         before = self.spec.start.steps
-        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + steps, sample=self._sample)
-        return self._pace.add_pace(add_metrics(progress, self.spec, metrics, self.validation))
+        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + steps)
+        progress = add_metrics(progress, self.spec, metrics, self.validation, source=self._source)
+        return self._pace.add_pace(progress)
 
     def _restore(self, plan: LocalPlan) -> Sequence[Blob]:
         """Restore the progress of an interrupted run, if any. Return the blobs of the checkpoint to start from."""
@@ -259,7 +233,6 @@ class LocalRun:
         if state is None or not (state.steps and state.checkpoint):
             if plan.spec.start.checkpoint and not plan.start_blobs:
                 raise ConfigError("the starting checkpoint is not on this machine; continue from its result folder")
-            shutil.rmtree(self._folder.rollouts, ignore_errors=True)  # A run that saved no step may have left some.
             export_trained(plan.source.earlier_data, self._folder.trained_rows)
             # This keeps the planner's choices, even if the run is killed before its first checkpoint.
             self._folder.save(self._make_state(0, None))
@@ -273,7 +246,6 @@ class LocalRun:
         self.metrics = state.metrics
         self.validation = state.validation
         self._saved_steps = state.steps
-        self._sampled_step = state.sampled_step
         self._start_rows = state.start_rows
         return blobs
 
@@ -286,7 +258,6 @@ class LocalRun:
     def _train_step(self) -> None:
         """Train one step, or one round of several replicas or of local steps."""
         trainer = self._trainer
-        self._close_responders()
         batches = trainer.read_batches()
         step_numbers = count(self.steps + 1)
 
@@ -294,30 +265,16 @@ class LocalRun:
             self._show(self._read_progress(next(step_numbers), {self.steps: {"loss": loss}}))
 
         if self._peers:
-            updates = self._peers.compute(trainer, batches, make_responder=self._make_responder, after_local_step=show)
+            updates = self._peers.compute(trainer, batches[0], show)
         else:
-            updates = [trainer.compute(batch, self._make_responder, show) for batch in batches]
+            updates = [trainer.compute(batch, show) for batch in batches]
         # The metrics come first, so that Ctrl-C cannot leave a step without them.
         steps = min(self.steps + self._round_steps, self.spec.training.steps)
-        metrics = [update.metrics for update in updates] + [item.metrics for item in self._responders.values()]
-        self.metrics[steps - 1] = average_metrics(metrics)
+        self.metrics[steps - 1] = average_metrics([update.metrics for update in updates])
         left_out = trainer.apply(batches, [update.gradients for update in updates])
         if left_out:
             log.warning("Left out %d of this round's updates, which failed the loss check.", len(left_out))
             self.metrics[steps - 1] = {**self.metrics[steps - 1], LEFT_OUT_UPDATES: len(left_out)}
-        self._update_sample(batches[0].prompts, updates[0].completions)
-
-    def _update_sample(self, prompts: Prompts | None, completions: Completions | None) -> None:
-        """In GRPO, save the newest step's rollouts and choose a group to show, if a sample is due."""
-        sampling = self.spec.training.sampling
-        if not (sampling and prompts and completions and is_sample_due(self.spec, self.steps, self._sampled_step)):
-            return
-        step = self.spec.start.steps + self.steps
-        sample = take_sample(prompts, completions, sampling, step=step, folder=self._folder.rollouts)
-        if self.is_finished:  # By the time that the user looks, the rollouts have moved into the result.
-            sample = replace(sample, file=self._folder.path / ROLLOUTS_FOLDER / sample.file.name)
-        self._sample = sample
-        self._sampled_step = self.steps
 
     def _evaluate(self, blobs: Sequence[Blob]) -> None:
         """Evaluate the newest checkpoint, which has these blobs, on the validation data."""
@@ -328,7 +285,7 @@ class LocalRun:
         def measure() -> ValidationMetrics:
             weights = [checkpoint.weights for checkpoint in trainer.state.checkpoints]
             batch = validation_batch(self.spec, trainer.corpus)
-            return evaluate(trainer.stages, weights, batch, config=trainer.config, make_responder=self._make_responder)
+            return evaluate(trainer.stages, weights, batch, config=trainer.config)
 
         with suppress(NonFiniteError):
             metrics = trainer.run_with_fallback(measure)
@@ -360,7 +317,6 @@ class LocalRun:
             checkpoint=checkpoint,
             metrics=self.metrics,
             validation=self.validation,
-            sampled_step=self._sampled_step,
             start_rows=self._start_rows,
             result_names=(),
         )
@@ -371,11 +327,10 @@ class LocalRun:
         # The state is saved first, so a run that is killed while it writes resumes at this step, and writes again.
         state = self._save(blobs)
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
-        copy_rollouts(self._folder.rollouts, folder)
         best_steps = None
         if with_best:
             best_steps = self._write_best(folder / BEST_FOLDER, state, source=source, base_folder=base_folder)
-        record = _make_record(self.spec, state, self.steps, checkpoint=digest_blob(blobs[-1]), source=source)
+        record = self._make_record(state, self.steps, checkpoint=digest_blob(blobs[-1]), source=source)
         is_merged = merge and self.spec.model.is_lora
         record = record.model_copy(update={"best_steps": best_steps, "merged": is_merged, "warnings": self._warnings})
         _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
@@ -386,34 +341,33 @@ class LocalRun:
         best = state.best
         if best is None or best.steps == self.steps:
             return None
-        if state.validation[0].merit > best.merit:
+        if is_worse(best, than=state.validation[0]):
             return None
         try:
             blobs = self._folder.read_blobs(self.spec, best.checkpoint)
         except ConfigError:
             log.warning("The best checkpoint is damaged or was not saved, so the result has only the last one.")
             return None
-        record = _make_record(self.spec, state, best.steps, checkpoint=best.checkpoint, source=source)
+        record = self._make_record(state, best.steps, checkpoint=best.checkpoint, source=source)
         _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
         return best.steps
 
-
-def _make_record(spec: TrainSpec, state: RunState, steps: int, *, checkpoint: str, source: RunSources) -> RunRecord:
-    first = state.metrics[min(state.metrics)]
-    last = state.metrics[steps - 1]
-    num_replicas = spec.parallelism.replicas
-    # The replicas take the steps in turn. A cursor counts the steps of one replica.
-    cursors = [len(range(replica, steps, num_replicas)) for replica in range(num_replicas)]
-    return RunRecord(
-        spec=spec,
-        source=source,
-        end=spec.checkpoint_after(cursors, checkpoint),
-        first_loss=first.get("loss"),
-        last_loss=last.get("loss"),
-        first_reward=first.get("reward"),
-        last_reward=last.get("reward"),
-        validation=tuple(point for point in state.validation if point.steps <= steps),
-    )
+    def _make_record(self, state: RunState, steps: int, *, checkpoint: str, source: RunSources) -> RunRecord:
+        spec = self.spec
+        first = state.metrics[min(state.metrics)]
+        last = state.metrics[steps - 1]
+        num_replicas = spec.parallelism.replicas
+        # The replicas take the steps in turn. A cursor counts the steps of one replica.
+        cursors = [len(range(replica, steps, num_replicas)) for replica in range(num_replicas)]
+        return RunRecord(
+            spec=spec,
+            source=source,
+            folder_name=self._folder.path.resolve().name,
+            end=spec.checkpoint_after(cursors, checkpoint),
+            first_loss=first.get("loss"),
+            last_loss=last.get("loss"),
+            validation=tuple(point for point in state.validation if point.steps <= steps),
+        )
 
 
 def _write_checkpoint(

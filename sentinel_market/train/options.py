@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, Self, TypeVar
 
-from pydantic import BeforeValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
 from sentinel_market.engine.config import spec
 from sentinel_market.engine.config.boundaries import ActivationBits
@@ -15,21 +15,18 @@ from sentinel_market.engine.config.fields import (
     COMPUTE,
     DATA,
     EVALUATION,
-    GRPO,
     MODEL,
     OPTIMIZER,
+    OptionsError,
+    Problems,
     get_options,
     option,
     validate_values,
 )
-from sentinel_market.engine.config.objectives import OBJECTIVES, check_beta
-from sentinel_market.engine.config.rewards import MAX_REWARDS, as_reward
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.train.metrics import parse_metric
 
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
-DEFAULT_MAX_TOKENS: Final = 256
-DEFAULT_EPISODE_TOKENS: Final = 1024
 LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 """The options that say how long a run trains."""
 
@@ -37,46 +34,27 @@ LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("data_weights", "validation", "map", "prompt", "completion", "chat_template"),
-    # These may hold Python objects, so callers add the spec's description of them.
-    *("environment_factory", "tools"),
     # These options concern only the machine or the metrics.
-    *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
+    *("microbatch_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
     # Keeping checkpoints changes no step.
     "save_steps",
     "save_total_limit",
 )
 EVALUATE_OPTIONS: Final = {
     "tokens": "Measure the loss only on the first target tokens, such as 500K. Default: all of the data.",
-    "seq_len": "Sequence length, at most the model's context. Default: a result's own, and otherwise 2,048.",
-    "map": "",
-    "prompt": "",
-    "completion": "",
-    "metrics": "Task metric to measure instead of the loss, on greedy answers: exact, FILE.py:FUNCTION or any reward.",
+    "seq_len": "Truncate examples and split texts at this length. Default: examples stay whole, and texts are split as "
+    "in training, or at 2,048.",
+    "map": "Column mapping, such as prompt=question,completion=answer. Default: as in a result's run, or detected.",
+    "prompt": "Template that builds the prompt from any columns. Default: as in a result's run.",
+    "completion": "Template that builds the completion from any columns. Default: as in a result's run.",
+    "metrics": "Task metric to measure instead of the loss, on greedy answers: exact, contains, number or json.",
     "metric_examples": "Score a random sample of this many rows. Default: all rows.",
     "seed": "Seed for the sample of --metric-examples.",
-    "max_tokens": "Maximum length of an answer. Default: as in a result's GRPO run, or based on the references.",
-    "rewards": "Reward to measure instead of the loss. Default: a GRPO result's built-in rewards.",
-    "environment_factory": "",
-    "tools": "",
-    "max_tool_calling_iterations": "Maximum number of answered turns in an episode. Default: a result's own, or 10.",
-    "group_size": "Samples for each row. Default: one.",
-    "temperature": "Sampling temperature. Default: greedy decoding, or 1 with --group-size.",
+    "max_tokens": "Maximum length of an answer. Default: based on the references.",
     "chat_template": "",
     "device": "PyTorch device, such as cpu, cuda:1 or mps. Default: cuda, if available.",
 }
 """The options of `sentinel evaluate`, each with its description if that differs from the one for training."""
-ONLY_FOR_GRPO: Final = (
-    "rewards",
-    "environment_factory",
-    "tools",
-    "max_tool_calling_iterations",
-    "group_size",
-    "temperature",
-    "wave_size",
-    "loss_type",
-    "scale_rewards",
-    "mask_truncated_completions",
-)
 
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
 """Turns a count such as "1.5B" into "1.5e9"."""
@@ -85,12 +63,22 @@ T = TypeVar("T")
 
 
 def _wrap_single_item(value: object) -> object:
-    """Let one string or function stand for a list with that item."""
-    if isinstance(value, str) or callable(value):
+    """Let one string stand for a list with that item."""
+    if isinstance(value, str):
         return (value,)
     return value
 
 
+def _check_metrics(metrics: Sequence[str]) -> Sequence[str]:
+    problems = Problems()
+    for metric in metrics:
+        with problems.collect():
+            parse_metric(metric)
+    problems.raise_if_any()
+    return metrics
+
+
+_MaxTokens = Annotated[int, Field(ge=1, le=8192)]
 _TokenCount = Annotated[
     int,
     Field(ge=1, le=10**15, strict=False),  # Without strictness, a whole float becomes an integer.
@@ -101,11 +89,7 @@ _TokenCount = Annotated[
 _Weights = Annotated[
     Sequence[Annotated[float, Field(ge=1e-9, le=1e15, strict=False)]], Field(description="a list of positive numbers")
 ]
-_Rewards = Annotated[
-    Sequence[Any],
-    BeforeValidator(_wrap_single_item),
-    Field(description="a list of strings, or in Python also of functions and of pairs of a function and its weight"),
-]
+_Names = Annotated[Sequence[str], BeforeValidator(_wrap_single_item)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,11 +120,11 @@ class TrainOptions(spec.Hyperparameters):
     )
     batch_size: Annotated[int, Field(ge=1, le=1_000_000)] | None = option(
         None,
-        "Examples per step: sequences from scratch, and completions in GRPO. Default: about 8, and more on a GPU.",
+        "Examples per step, or sequences in training from scratch. Default: about 8, and more on a GPU.",
         group=COMMON,
     )
     learning_rate: spec.LearningRate | None = option(
-        None, "Peak learning rate. Default: based on the model's width, method, objective and optimizer.", group=COMMON
+        None, "Peak learning rate. Default: based on the model's width, method and optimizer.", group=COMMON
     )
     seed: spec.Seed = option(0, "Seed for weight initialization and data shuffling.", group=COMMON, inherit="fixed")
     name: spec.RunName | None = option(
@@ -172,7 +156,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     completion: str = option(
         "",
-        "Template that builds the completion, or the reference answer in GRPO, such as '{reward_model.ground_truth}'.",
+        "Template that builds the completion from any columns, such as '{answer.text}'.",
         group=DATA,
         inherit="fixed",
         metavar="TEMPLATE",
@@ -205,7 +189,7 @@ class TrainOptions(spec.Hyperparameters):
     adapter: str | None = option(
         None,
         "LoRA adapter to start from: a directory, a Hub repository (NAME@REVISION), or the number of a job. It sets "
-        "the LoRA options, and is the reference model in DPO and GRPO.",
+        "the LoRA options.",
         group=MODEL,
         inherit="fixed",
         metavar="ADAPTER",
@@ -226,7 +210,7 @@ class TrainOptions(spec.Hyperparameters):
     lora_alpha: spec.LoraAlpha | None = option(
         None, "LoRA scales its output by alpha / rank. Default: twice the rank.", group=MODEL, inherit="fixed"
     )
-    target_modules: Annotated[Sequence[str], BeforeValidator(_wrap_single_item)] | None = option(
+    target_modules: _Names | None = option(
         None,
         "Modules to apply LoRA to, such as q_proj, experts or all-linear. Default: all-linear, or attention in a "
         "mixture-of-experts model.",
@@ -237,7 +221,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     trainable_tokens: Sequence[str] | None = option(
         None,
-        "Tokens whose embeddings are trained with the adapter, or none. Default: an untrained end-of-turn token.",
+        "Tokens whose embeddings are trained with the adapter, or none. Default: the answers' new tokens.",
         group=MODEL,
         inherit="fixed",
         metavar="TOKEN",
@@ -257,54 +241,19 @@ class TrainOptions(spec.Hyperparameters):
         None, "Number of warmup steps. Default: 10 % of the steps, up to 100 for each replica.", group=OPTIMIZER
     )
 
-    rewards: _Rewards = option(
+    metrics: Annotated[_Names, AfterValidator(_check_metrics)] = option(
         (),
-        "Reward: a Python function as FILE.py:FUNCTION, or exact, number, math, contains, json, format or length. "
-        "Settings follow the name, as in 'number weight=3'. Several give their weighted sum.",
-        group=GRPO,
-        flag="--reward",
-        metavar="REWARD",
-    )
-    environment_factory: Any = option(
-        None,
-        "Environment of an agent: a class whose public methods are the tools, with reset and optionally get_reward, "
-        "respond and close.",
-        group=GRPO,
-        inherit="never",
-        flag="--environment",
-        metavar="FILE.py:CLASS",
-    )
-    tools: Annotated[_Rewards, Field(description="a list of strings, or in Python also of functions")] = option(
-        (),
-        "Function that the model can call, described by its type hints and its docstring.",
-        group=GRPO,
-        inherit="never",
-        flag="--tool",
-        metavar="FILE.py:FUNCTION",
-    )
-    max_tool_calling_iterations: Annotated[int, Field(ge=1, le=131_072)] = option(
-        10, "Maximum number of turns in an episode that tools or respond answer.", group=GRPO, inherit="fixed"
-    )
-    group_size: spec.GroupSize = option(8, "Completions per prompt.", group=GRPO, inherit="fixed")
-    temperature: spec.Temperature = option(1, "Sampling temperature.", group=GRPO, inherit="fixed")
-    max_tokens: spec.MaxTokens | None = option(
-        None,
-        "Maximum length of a completion, or of an episode with its replies. Default: 256, 1,024 for an episode, and "
-        "for metrics based on the references.",
-        group=GRPO,
-    )
-    wave_size: spec.BatchSize | None = option(
-        None, "Maximum number of completions sampled together. Default: fits the memory.", group=GRPO, inherit="given"
-    )
-
-    metrics: _Rewards = option(
-        (),
-        "Task metric to compute on the validation set before and after training: any reward, such as exact or "
-        "FILE.py:FUNCTION.",
+        "Task metric to compute on the validation set before and after training: exact, contains, number or json.",
         group=EVALUATION,
         inherit="never",
         flag="--metric",
-        metavar="REWARD",
+        metavar="METRIC",
+    )
+    max_tokens: _MaxTokens | None = option(
+        None,
+        "Maximum length of an answer for metrics and samples. Default: based on the references.",
+        group=EVALUATION,
+        inherit="given",
     )
     metric_examples: Annotated[int, Field(ge=1, le=10**9)] | None = option(
         None, "Score a random sample of this many validation examples. Default: all.", group=EVALUATION, inherit="never"
@@ -366,7 +315,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     local_steps: spec.NumLocalSteps | None = option(
         None,
-        "The most steps that a replica takes between two merges (DiLoCo; SFT only). Default: 1, or more with Muon "
+        "The most steps that a replica takes between two merges (DiLoCo). Default: 1, or more with Muon "
         "or on slow links.",
         group=COMPUTE,
         inherit="fixed",
@@ -384,26 +333,12 @@ class TrainOptions(spec.Hyperparameters):
     )
 
     def __post_init__(self) -> None:
-        for name, declared in get_options(type(self)).items():
-            object.__setattr__(self, name, declared.validate(getattr(self, name)))
-        if len(self.rewards) > MAX_REWARDS:
-            raise ConfigError(f"rewards has {len(self.rewards)} entries; give at most {MAX_REWARDS}")
-        for entry in (*self.rewards, *self.metrics):
-            as_reward(entry)
-        if self.learning_rate is not None and given_or(self.min_learning_rate, 0) > self.learning_rate:
-            raise ConfigError(
-                f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
-            )
-        if self.tokens and (self.steps or self.epochs or self.objective == "grpo"):
-            raise ConfigError(f"--tokens {self.tokens} cannot go with --steps, --epochs or GRPO; remove one of them")
-        if self.decay_steps and self.schedule == "constant":
-            raise ConfigError(f"a constant schedule has no --decay-steps {self.decay_steps}; use --schedule wsd")
-        if self.save_total_limit and not self.save_steps:
-            raise ConfigError(
-                f"--save-total-limit {self.save_total_limit} has no checkpoints to limit; "
-                "add --save-steps, or use --save-total-limit 0"
-            )
-        self._check_objective()
+        given = {name: getattr(self, name) for name in get_options(type(self))}
+        for name, value in validate_values(type(self), given).items():
+            object.__setattr__(self, name, value)
+        conflicts = list(self._find_conflicts())
+        if conflicts:
+            raise OptionsError(conflicts)
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Self:
@@ -416,15 +351,9 @@ class TrainOptions(spec.Hyperparameters):
         values = {name: getattr(self, name) for name in options}
         return {name: value for name, value in values.items() if _differs(value, options[name].default)}
 
-    @property
-    def code(self) -> dict[str, Any]:
-        """The options that name the user's code, which no spec holds."""
-        return {"rewards": self.rewards, "environment_factory": self.environment_factory, "tools": self.tools}
-
     def result_values(self) -> dict[str, Any]:
         """Return the options that must be unchanged for a repeated command to resume an interrupted run."""
-        values = {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
-        return values | {"rewards": [str(as_reward(entry)) for entry in self.rewards]}
+        return {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
 
     def allows_class(self, compute_class: spec.ComputeClass) -> bool:
         """Return whether a class matches the option `compute_class`."""
@@ -437,25 +366,36 @@ class TrainOptions(spec.Hyperparameters):
             return not compute_class.is_portable
         return compute_class.id.startswith(request.lower()) or request in (compute_class.name, str(compute_class))
 
-    def _check_objective(self) -> None:
-        objective = OBJECTIVES[self.objective]
-        problems = check_beta(self.objective, self.beta)
-        if problems:
-            raise ConfigError(problems[0])
-        if objective.needs_whole_model and self.method == "full":
-            raise ConfigError(f"method is full, and the objective {self.objective} trains adapters; use --method lora")
-        if objective.needs_whole_model and given_or(self.stages, 1) > 1:
-            raise ConfigError(f"stages is {self.stages}; the objective {self.objective} needs --stages 1")
-        if objective.uses_sampling and not (self.rewards or self.environment_factory):
-            raise ConfigError(
-                f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
+    def _find_conflicts(self) -> Iterator[str]:
+        """Yield a sentence for each value that contradicts another."""
+        if self.learning_rate is not None and given_or(self.min_learning_rate, 0) > self.learning_rate:
+            yield (
+                f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
             )
-        grpo_options = self.non_defaults().keys() & ONLY_FOR_GRPO
-        if grpo_options and not objective.uses_sampling:
-            flag = get_options(type(self))[min(grpo_options)].flag
-            raise ConfigError(
-                f"{flag} is for GRPO; add --objective grpo, or use --metric to evaluate another objective"
+        if self.tokens and (self.steps or self.epochs):
+            yield f"--tokens {self.tokens} cannot go with --steps or --epochs; remove one of them"
+        if self.decay_steps and self.schedule == "constant":
+            yield f"a constant schedule has no --decay-steps {self.decay_steps}; use --schedule wsd"
+        if self.save_total_limit and not self.save_steps:
+            yield (
+                f"--save-total-limit {self.save_total_limit} has no checkpoints to limit; "
+                "add --save-steps, or use --save-total-limit 0"
             )
+
+
+@dataclass(frozen=True, kw_only=True)
+class GenerateOptions:
+    """The declarations of the options of `sentinel generate`."""
+
+    max_tokens: _MaxTokens | None = option(
+        None,
+        "Maximum number of tokens to generate. Default: 200, or the --max-tokens of its run if that is more.",
+        group=COMMON,
+    )
+    temperature: Annotated[float, Field(ge=0, le=10)] | None = option(
+        None, "Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.", group=COMMON
+    )
+    device: str | None = option(None, EVALUATE_OPTIONS["device"], group=COMMON, metavar="DEVICE")
 
 
 def given_or(given: T | None, default: T) -> T:

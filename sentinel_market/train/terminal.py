@@ -19,10 +19,9 @@ from rich.progress import BarColumn, Progress, TextColumn
 from rich.table import Column
 from rich.text import Text
 
-from sentinel_market.train.evaluation.groups import SampledGroup
 from sentinel_market.train.evaluation.progress import TrainProgress, describe_changes
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric, usage_hint
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.summary import LABEL_COLUMNS
 from sentinel_market.utils.text import escape_controls
@@ -59,7 +58,7 @@ class Terminal:
         self.print(f"\n{plan}\n{'Result':{LABEL_COLUMNS}}{folder}\n")
 
     def show_result(self, folder: Path, record: RunRecord) -> None:
-        """Print the losses or rewards, the warnings, and how to use the folder."""
+        """Print the losses, the warnings, and how to use the folder."""
         self.print("\n".join(["", *_describe_outcome(record)]))
         for warning in record.warnings:
             self.print_paragraph(warning)
@@ -71,7 +70,7 @@ class Terminal:
             self.print(
                 f"The best validation result came from an earlier checkpoint, which is in {folder / BEST_FOLDER}"
             )
-        self.print(record.usage_hint(folder))
+        self.print(usage_hint(folder))
 
     def show_answers(self, comparisons: Sequence[AnswerComparison], metrics: Sequence[TaskMetric] = ()) -> None:
         """Print answers before and after training, and the task metrics."""
@@ -80,7 +79,7 @@ class Terminal:
             answers |= {"before": comparison.before, "after": comparison.after}
             for label in comparison.cut_off:
                 answers[label] += " [token limit]"
-            self.print("\n" + _format_sample("Prompt", comparison.prompt, answers))
+            self.print("\n" + _format_sample(comparison.prompt, answers))
         if metrics:
             self.print("\n".join(["", *(f"Metric {escape_controls(item.name)}: {item}." for item in metrics)]))
 
@@ -129,13 +128,11 @@ class ProgressPrinter:
             self._printed_at = time.monotonic()
         for line in describe_changes(self._previous, progress, with_step=with_step):
             self._print(line)
-        if progress.sample and progress.sample != self._previous.sample:
-            self._print(_describe_group(progress.sample))
         self._previous = progress
 
     def _is_step_due(self, progress: TrainProgress) -> bool:
         """A line is due after each tenth of the run, at its last step, and after a long silence."""
-        if progress.value is None or progress.step <= self._printed_step:
+        if progress.loss is None or progress.step <= self._printed_step:
             return False
         steps_per_line = progress.steps / _PROGRESS_LINES
         is_due = progress.step >= min(progress.steps, self._printed_step + steps_per_line)
@@ -149,44 +146,32 @@ class ProgressPrinter:
             self._bar.console.print(Text(text), soft_wrap=True)
 
 
-def _describe_group(group: SampledGroup) -> str:
-    answers = {"reference": group.reference} if group.reference else {}
-    for completion, reward in (group.worst, group.best):
-        label = "skipped" if reward is None else f"got {reward:.3g}"
-        answers[label] = completion
-    text = _format_sample(f"Step {group.step}", group.prompt, answers)
-    if group.flat_groups:
-        text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no advantage."
-    return f"{text}\n  More rollouts: {group.file}"
-
-
 def _describe_outcome(record: RunRecord) -> list[str]:
     before, after = record.validation_before, record.validation_after
-    values_by_name = {
-        "Training": record.first_and_last,
-        "Validation": {"before": before.value, "after": after.value},
-    }
     lines = []
     if record.spec.start.steps:
         lines.append(f"Since step {record.spec.start.steps}, where the training was continued:")
-    for name, values in values_by_name.items():
-        known = [f"{value:.3f} {when}" for when, value in values.items() if value is not None]
-        if known:
-            lines.append(f"{name} {record.spec.training.main_metric}: {', '.join(known)}.")
+    training = _list_losses(record.first_and_last)
+    if training:
+        lines.append(f"Training loss: {training}.")
+    validation = _list_losses({"before": before.loss, "after": after.loss})
+    if validation:
+        lines.append(f"Validation loss: {validation}, on {record.validation_coverage}.")
     # A result that was pulled on another machine does not know the names of its sources.
     for name, first, last in zip(record.source.data, before.source_losses, after.source_losses, strict=False):
         if last is not None:
             lines.append(f"  {escape_controls(name)}: {first:.3f} before, {last:.3f} after.")
-    if record.accuracy is not None:
-        lines.append(f"Validation pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
-    if record.validation:
-        lines.append(f"Validated on {record.describe_validation_coverage()}.")
     return lines
 
 
-def _format_sample(title: str, prompt: str, answers: Mapping[str, str]) -> str:
+def _list_losses(losses: Mapping[str, float | None]) -> str:
+    """Return the known losses as a phrase such as "2.100 before, 1.300 after"."""
+    return ", ".join(f"{loss:.3f} {when}" for when, loss in losses.items() if loss is not None)
+
+
+def _format_sample(prompt: str, answers: Mapping[str, str]) -> str:
     """Return a prompt and its labelled answers as wrapped paragraphs. An answer keeps its line breaks."""
-    paragraphs = [(title, _shorten(" ".join(prompt.split()), _MAX_PROMPT_CHARACTERS))]
+    paragraphs = [("Prompt", _shorten(" ".join(prompt.split()), _MAX_PROMPT_CHARACTERS))]
     for label, text in answers.items():
         lines = filter(str.strip, _shorten(text, _MAX_ANSWER_CHARACTERS).split("\n"))
         paragraphs += zip_longest([f"  {label}"], lines, fillvalue="")  # Only the first line gets the label.

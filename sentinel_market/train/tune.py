@@ -46,7 +46,6 @@ from sentinel_market.utils.errors import (
     InsufficientMemoryError,
     ProcessFailedError,
     RecoverableError,
-    RewardError,
     SentinelError,
 )
 from sentinel_market.utils.files import expand_path
@@ -163,16 +162,16 @@ def plan_continuation(
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    _import_trained_rows(earlier, str(changes.get("name") or earlier.spec.name), out)
+    _import_trained_rows(earlier, earlier.choose_default_folder(changes.get("name")), out)
     return plan_or_resume(prepare_continuation(earlier, changes, dry_run=dry_run), out)
 
 
-def _import_trained_rows(earlier: EarlierRun, name: str, out: str | Path | None) -> None:
+def _import_trained_rows(earlier: EarlierRun, preferred: Path, out: str | Path | None) -> None:
     """Restore the lists of rows that earlier stages trained on, from the state of an interrupted run.
 
     The validation set excludes those rows. Without the lists, a new machine would prepare other data, and not resume.
     """
-    folders = list_default_folders(name) if out is None else [RunFolder(expand_path(out))]
+    folders = list_default_folders(preferred) if out is None else [RunFolder(expand_path(out))]
     for folder in folders:
         with suppress(ConfigError, PermissionError):  # The planner reports a damaged folder, if the run needs it.
             if folder.read_state():
@@ -181,7 +180,7 @@ def _import_trained_rows(earlier: EarlierRun, name: str, out: str | Path | None)
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
     """Return the folder for the result of a job on a network. Raises ConfigError unless it is new or empty."""
-    folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
+    folder = find_unused_folder(plan.request.default_folder) if out is None else expand_path(out)
     require_empty_folder(folder)
     return folder
 
@@ -200,10 +199,6 @@ def train_and_evaluate(
         if folder.has_state:
             terminal.print(f"To resume, run the same command again. Its progress is in {plan.folder}.")
         raise
-    except RewardError:
-        if folder.has_state:
-            terminal.print("Once the function is corrected, the same command resumes.")
-        raise
     return result
 
 
@@ -219,7 +214,7 @@ def train(
 ) -> RunRecord:
     """Train on this machine, and write the result.
 
-    After Ctrl-C, a divergence, or a failed reward or device process, the steps so far are written as a result.
+    After Ctrl-C, a divergence, or a failed device process, the steps so far are written as a result.
     Unless training has diverged, the same run can resume from there, and then replaces that result.
 
     Args:
@@ -230,7 +225,6 @@ def train(
     Raises:
         ConfigError: The model does not fit the free memory, or the folder is in use or cannot be written.
         DivergedError: Training gave NaN or Inf.
-        RewardError: A reward function has failed.
         ProcessFailedError: The process of one of several devices has failed.
     """
     terminal.print("Loading the model ...")
@@ -239,7 +233,7 @@ def train(
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
         closing(LocalRun(plan, folder, printer.show)) as run,
     ):
-        RunStore(settings.data_dir).save(run.spec, plan.source, plan.data, reward_data=plan.reward_data)
+        RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
         if run.spec.training.eval_sequences and not run.steps:
             terminal.print("Evaluating the model on the validation data ...")
         try:
@@ -252,7 +246,7 @@ def train(
                         newest = dict(islice(reversed(run.metrics.items()), 1))
                         curves.report(read_curves(run.spec, newest, run.validation[-1:]))
                         curves.report_speed(progress)
-        except (KeyboardInterrupt, DivergedError, RewardError, ProcessFailedError) as cause:
+        except (KeyboardInterrupt, DivergedError, ProcessFailedError) as cause:
             terminal.print("\nTraining stops here.")
             try:
                 terminal.show_result(folder, run.write_result(merge=merge))
@@ -288,8 +282,6 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal, *, start_blobs: 
             plan.samples,
             options,
             start_blobs=plan.start_blobs or start_blobs,
-            graders=plan.graders,
-            environment=plan.environment,
             announce=terminal.print,
         )
     except (InsufficientMemoryError, RecoverableError) as error:

@@ -7,7 +7,6 @@ SentinelError                       1
                 DownloadError
                 JobLossError
             InsufficientMemoryError
-            RewardError
         SpecError
         KeystoreError
         ChainMismatchError
@@ -67,10 +66,6 @@ class JobLossError(JobUnavailableError):
 
 class InsufficientMemoryError(ConfigError):
     """A model does not fit the free memory of its device."""
-
-
-class RewardError(ConfigError):
-    """The user's reward or environment has failed, or a submitter's answer is malformed."""
 
 
 class SpecError(UserError):

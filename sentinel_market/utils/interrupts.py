@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 _DELAY_SECONDS: Final = 0.05
 
@@ -79,38 +79,6 @@ def interruptible(*, resend: bool = False) -> Iterator[None]:
             with suppress(OSError):  # The terminal may be gone.
                 sys.stdout.flush()
             signal.raise_signal(received[0])
-
-
-@contextmanager
-def reraise_interrupts() -> Iterator[None]:
-    """Raise KeyboardInterrupt after the block if a signal has raised one in it, even if the block has caught it.
-
-    A reward function with a bare `except:` would otherwise turn Ctrl-C into a score, on which the run then trains.
-    """
-    handlers: dict[int, Any] = {}
-    was_interrupted = False
-
-    def observe(number: int, frame: object) -> None:
-        nonlocal was_interrupted
-        try:
-            handlers[number](number, frame)
-        except KeyboardInterrupt:
-            was_interrupted = True
-            raise
-
-    try:
-        if threading.current_thread() is threading.main_thread():
-            for stop_signal in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-                handlers[stop_signal] = signal.getsignal(stop_signal)
-                if callable(handlers[stop_signal]):
-                    signal.signal(stop_signal, observe)
-        yield
-    finally:
-        for number, handler in handlers.items():
-            if signal.getsignal(number) is observe:  # A handler that the block has set stays.
-                signal.signal(number, handler)
-        if was_interrupted:
-            raise KeyboardInterrupt
 
 
 def _is_handling_interrupt() -> bool:

@@ -1,6 +1,6 @@
 """Keep a user's own worker.py or verifier.py from hiding our top-level packages of the same names.
 
-Only processes that run those packages ask for this. In all others, a user's reward file can import its own verifier.py.
+Only processes that run those packages ask for this. In all others, a user's script can import its own verifier.py.
 """
 
 from __future__ import annotations

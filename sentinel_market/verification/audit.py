@@ -1,22 +1,18 @@
 """The audit replays a step with the worker's own functions, and compares digests with no tolerance.
 
 The replay must run in the worker's compute class (see `engine.compute.classes`), and costs as much as the step itself.
-Only sampling can be cheaper to check, in the portable class (see `engine.layers.sampling`).
-
-An audit asks the submitter nothing. The replay takes the scores and the environment's tokens from the signed update.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.episodes import ScriptedResponder
 from sentinel_market.engine.steps.pipeline import boundary_shape, decode_published
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback, Update, compute_update, run_passes
@@ -82,14 +78,6 @@ def audit_claim(
 
 def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_step: StepCallback) -> Update:
     """Recompute the claimed work: a whole step, or one microbatch's forward or backward pass in a pipeline."""
-    signed = claim.update.completions
-    if signed is not None:
-        assert claim.batch.prompts is not None
-        batch = replace(claim.batch, prompts=replace(claim.batch.prompts, claimed=signed))
-        responder = ScriptedResponder(signed.episodes(), signed.scores)
-        return compute_update(
-            model, claim.weights, batch, config=config, make_responder=lambda *_: responder, with_secret=True
-        )
     if claim.update.gradient is not None:
         return compute_update(
             model, claim.weights, claim.batch, config=config, after_local_step=after_local_step, with_secret=True
@@ -108,14 +96,6 @@ def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
 
 def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, config: TrainingConfig) -> str:
     """Name the first tensor that differs, with its relative L2 distance."""
-    signed = claim.update.completions
-    true = replayed.completions
-    if signed is not None and true is not None:
-        for name in ("tokens", "probabilities"):
-            differs = getattr(signed, name) != getattr(true, name)
-            num_false = int(differs.any(dim=1).sum())
-            if num_false:
-                return f"the {name} of {num_false} of its {len(true.tokens)} completions differ from the replay"
     signed_tensors = _named_tensors(model, claim.batch, claim.update, config)
     true_tensors = _named_tensors(model, claim.batch, replayed, config)
     for (name, chunks), (_, true_chunks) in zip(signed_tensors, true_tensors, strict=True):

@@ -29,8 +29,8 @@ class StepClaim:
 
     Attributes:
         weights: The trained weights of the worker's pipeline stage, as one flat fp32 vector.
-        batch: The tokens and targets, with the codes that came from the neighbouring stages, or the prompts, or the
-            rows of all local steps.
+        batch: The tokens and targets, with the codes that came from the neighbouring stages, or the rows of all
+            local steps.
         update: The outputs of each microbatch, and the quantized gradient. A tensor that is sent to another stage has a
             claim of its own, with one microbatch and no gradient.
     """
@@ -45,10 +45,6 @@ def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
     batch = claim.batch
     batch_tensors = _collect_tensors(batch.microbatches, "tokens", "targets")
     batch_tensors["num_targets"] = torch.tensor(batch.num_targets)
-    if batch.reference_adapter is not None:
-        batch_tensors["reference_adapter"] = batch.reference_adapter
-    if batch.prompts is not None:
-        batch_tensors |= with_prefix("prompts", batch.prompts.to_tensors())
     if batch.local_steps is not None:
         batch_tensors |= with_prefix("local_steps", batch.local_steps.to_tensors())
     return {
@@ -60,10 +56,9 @@ def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
 
 
 def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
-    completions = {} if update.completions is None else update.completions.to_tensors()
     step_losses = {} if update.step_losses is None else {"step_losses": update.step_losses}
     return {
-        "losses": _collect_tensors(update.outputs, "losses") | with_prefix("completions", completions) | step_losses,
+        "losses": _collect_tensors(update.outputs, "losses") | step_losses,
         "sent": _collect_tensors(update.outputs, "activation", "input_gradient"),
         "gradient": {} if update.gradient is None else update.gradient.to_tensors(),
     }

@@ -35,7 +35,6 @@ from torch import Tensor
 
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
-from sentinel_market.engine.values.gradient import drop_rewards
 from sentinel_market.verification.ema_metrics import (
     METRICS,
     Baseline,
@@ -276,21 +275,12 @@ def _tensors_in_causal_order(
         for kind, order in (("activation", stages), ("losses", stages), ("input_gradient", stages[::-1])):
             for stage in order:
                 tensor = getattr(outputs[stage], kind)
-                if tensor is None:
-                    continue
-                if kind == "losses":
-                    tensor = drop_rewards(tensor)
-                yield TensorStream(stage, kind), microbatch, tensor
+                if tensor is not None:
+                    yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
         if update.step_losses is not None:
             yield TensorStream(stage, "losses"), None, update.step_losses
-        if update.completions is not None:
-            scores = update.completions.scores.nan_to_num().clamp(-1e6, 1e6)  # Their squares must stay finite.
-            yield TensorStream(stage, "rewards"), None, scores.mean(dim=1)
-            yield TensorStream(stage, "lengths"), None, update.completions.lengths()
-        # Skip the zero gradient that equal rewards give in GRPO. It would spoil the thresholds, and `rules` checks it.
-        # The gradient of a KL penalty alone is checked like any other, because no rule constrains it.
-        if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):
+        if update.gradient is not None:
             blocks = _sample_blocks(update.gradient, offset)
             yield TensorStream(stage, "gradient"), None, blocks / update.num_steps**STEP_EXPONENT
 

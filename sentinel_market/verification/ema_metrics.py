@@ -27,8 +27,6 @@ from sentinel_market.verification.token_table import TokenTable
 _OUTLIER_FACTOR = 8.0
 # The nats added to a loss before its logarithm, because the tiny losses of memorized examples differ by powers of ten.
 _LOSS_OFFSET = 1.0
-# These kinds of tensor have one number for each target or completion.
-_SCALAR_KINDS = ("losses", "rewards", "lengths")
 MAX_ROWS = 1024
 _INITIAL_FENCE = 4.0
 _COHERENCE_TOKENS = 256
@@ -39,7 +37,7 @@ _NUM_QUANTILES = 9
 class TensorStream(NamedTuple):
     """The tensors of one kind that one stage publishes.
 
-    `kind` is activation, losses, input_gradient or gradient, or the rewards or the lengths of completions.
+    `kind` is activation, losses, input_gradient or gradient.
     """
 
     stage: int
@@ -212,7 +210,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     ),
     "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True, measures_size=True),
     "norm": Metric(_root_mean_square, measures_size=True),
-    "mean": Metric(_mean_loss, kinds=_SCALAR_KINDS),
+    "mean": Metric(_mean_loss, kinds=("losses",)),
     # A pretrained model's gradients have a cosine of only about 0.2. A full-width fence would accept a cosine of 0.
     "cosine": Metric(
         _cosine_with_received,
@@ -268,12 +266,12 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int, received: Tensor
     """Subsample a tensor, and compute its mean and its projected deciles.
 
     Args:
-        kind: One of "activation", "input_gradient", "gradient", "losses", "rewards" and "lengths".
+        kind: One of "activation", "input_gradient", "gradient" and "losses".
         tensor: fp32, shape [..., width], or [num_losses].
         offset: A number that selects the rows of a large tensor. See `ema_check.run_ema_check`.
         received: See `TensorSummary`.
     """
-    if kind in _SCALAR_KINDS:
+    if kind == "losses":
         return TensorSummary(rows=tensor.double(), mean=torch.zeros(0), quantiles=torch.zeros(0))
 
     rows = sample_rows(tensor.flatten(end_dim=-2), offset).double()

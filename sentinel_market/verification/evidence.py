@@ -12,7 +12,6 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
-from sentinel_market.engine.values.completions import Completions, Prompts
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
 from sentinel_market.utils.errors import MalformedError
@@ -37,9 +36,9 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
         MalformedError: The data is not the evidence of a well-formed step claim.
     """
     payload_bytes = max_payload_bytes(model.section, config, model.size)
-    # The other five are the weights, a reference adapter, `num_targets`, and the gradient's codes and scales. A step
-    # that samples (nine more tensors) or has local steps (four more) has no microbatches, so it fits this bound too.
-    max_tensors = _TENSORS_PER_MICROBATCH * config.batch_size + 5
+    # The other four are the weights, `num_targets`, and the gradient's codes and scales. Local steps have four more
+    # tensors but no microbatches, so they fit this bound too.
+    max_tensors = _TENSORS_PER_MICROBATCH * config.batch_size + 4
     tensors = load_tensors(data, max_tensors=max_tensors, max_payload_bytes=payload_bytes)
 
     microbatches = []
@@ -62,13 +61,6 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
         outputs.append(output)
     weights = require_tensor(tensors.pop("weights.weights", None), "the weights", (model.size,), dtype=torch.float32)
     num_targets = require_tensor(tensors.pop("batch.num_targets", None), "num_targets", (), dtype=torch.int64)
-    prompts = None if config.sampling is None else Prompts.from_tensors(pop_prefixed("batch.prompts", tensors))
-    completions = None
-    if prompts is not None:
-        completions = Completions.from_tensors(pop_prefixed("losses.completions", tensors), model.section, config)
-    reference = tensors.pop("batch.reference_adapter", None)
-    if reference is not None:
-        require_tensor(reference, "the reference adapter", (model.size,), dtype=torch.float32)
     local_steps = None
     if config.has_local_steps:
         step_tokens = config.batch_size * model.section.seq_len
@@ -79,8 +71,8 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
         raise MalformedError("the evidence holds a tensor that is not part of a claim")
     gradient = QuantizedGradient.from_tensors(parts, size=model.size, bits=config.bits) if parts else None
 
-    batch = Batch(tuple(microbatches), int(num_targets), prompts, reference_adapter=reference, local_steps=local_steps)
-    claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, completions, step_losses=step_losses))
+    batch = Batch(tuple(microbatches), int(num_targets), local_steps=local_steps)
+    claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, step_losses=step_losses))
     require_valid_claim(model, claim, config)
     return claim
 

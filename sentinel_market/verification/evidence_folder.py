@@ -74,7 +74,7 @@ def max_tensors_bytes(spec: JobSpec) -> int:
 
 def max_payload_bytes(model: ModelSection, training: TrainingSection, num_parameters: int) -> int:
     """Return a bound on the tensors in one step's evidence, for a stage that trains this many parameters."""
-    bytes_per_parameter = 4 + 4 + 4  # These are for a weight, its gradient, and a reference adapter's weight.
+    bytes_per_parameter = 4 + 4  # These are for a weight and its gradient.
     # A sequence has four tensors of codes, and for each token an id and a target in int64, and a loss.
     sequence_bytes = 4 * boundary_bytes(training, (1, model.seq_len, model.dim), "forward") + 20 * model.seq_len
     batch_bytes = training.batch_size * sequence_bytes

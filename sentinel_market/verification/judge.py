@@ -45,7 +45,6 @@ from sentinel_market.verification.evidence_folder import (
     read_file,
     read_job_file,
 )
-from sentinel_market.verification.qualifying import can_qualify
 from sentinel_market.verification.rules import require_signed_claim
 
 
@@ -90,8 +89,6 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
             reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message.claim, model, spec)
         except MalformedError as error:
             return Ruling("refused", f"malformed evidence: {error}")
-        if not can_qualify(qualifying):
-            return Ruling("refused", "the qualifying step has no backward pass")
 
         config = training_config(spec)
         audit = audit_claim(model, reported, config)

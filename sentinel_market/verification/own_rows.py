@@ -64,7 +64,7 @@ def measure_cosines(
         for start in range(0, num_rows, config.batch_size):
             tokens, targets = zip(*map(probed.read_row, rows[start : start + config.batch_size]), strict=True)
             sequences = Sequences(torch.stack(tokens), torch.stack(targets))
-            batch = make_batch(sequences, list(range(len(tokens))), config.microbatch_size, objective=config.objective)
+            batch = make_batch(sequences, list(range(len(tokens))), config.microbatch_size)
             gradient.add_(compute_gradient(batch), alpha=batch.num_targets)
         gradient.div_(gradient.norm())
     cosines = [gradients @ functional.normalize(update.load().dequantize(layer), dim=0) for update in updates]

@@ -15,32 +15,20 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
-from sentinel_market.engine.config.spec import SamplingSection, TrainSpec
+from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.initialization import seeded_normals
-from sentinel_market.engine.steps.episodes import ScriptedResponder
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.objectives.grpo import QUALIFYING_INDEX
 from sentinel_market.engine.steps.pipeline import boundary_shape
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.codecs.boundaries import get_codec
-from sentinel_market.engine.values.completions import Prompts
 from sentinel_market.verification.claims import StepClaim
 
 QUALIFYING_BATCHES: Final = range(1)
 """A swarm's newcomers qualify on the first batch."""
-
-
-def can_qualify(claim: StepClaim) -> bool:
-    """Return whether a passed audit of this step proves that the worker's machine is in its compute class.
-
-    A GRPO step with a zero gradient shows nothing of the backward pass, so it proves too little.
-    """
-    gradient = claim.update.gradient
-    return claim.update.completions is None or (gradient is not None and not gradient.is_zero())
 
 
 def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> StepClaim:
@@ -57,8 +45,6 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         return get_codec(config, direction).encode(noise.float().view(shape))
 
     batch = train_batch(spec, corpus, 0, 0, steps=1)
-    if batch.prompts and config.mask_truncated_completions:
-        batch = replace(batch, prompts=replace(batch.prompts, index=QUALIFYING_INDEX))
     microbatches = tuple(
         replace(
             microbatch,
@@ -69,14 +55,4 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
     )
     batch = replace(batch, microbatches=microbatches)
     weights = model.initial_weights(spec.seed)
-    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config, make_responder=make_script))
-
-
-def make_script(prompts: Prompts, sampling: SamplingSection, group_size: int) -> ScriptedResponder:
-    """Score the episodes alternately 0 and 1, so that the step has a gradient without asking the submitter."""
-    num_episodes = len(prompts.tokens) * group_size
-    alternating = (torch.arange(num_episodes) % 2).float()
-    scores = alternating.unsqueeze(1).repeat(1, len(sampling.rewards))  # [episodes, rewards]
-    # The parts are an empty opening, a placeholder turn, and a reply. With tools, the reply leads to a second turn.
-    episode = [[], [], [0]]
-    return ScriptedResponder([episode] * len(scores), scores)
+    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config))

@@ -1,7 +1,7 @@
 """The validity rules of a step claim. The rules need no history and no forward pass, so they apply from step one.
 
 `require_signed_claim` rejects wrong shapes, dtypes and digests. `find_broken_rule` then finds values that no honest
-worker can produce, such as a negative loss. Each objective adds its own rules.
+worker can produce, such as a negative loss.
 """
 
 from __future__ import annotations
@@ -12,10 +12,8 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Shape
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
-from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
 from sentinel_market.engine.steps.pipeline import boundary_shape
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets
@@ -71,13 +69,11 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
     """Return the first rule that a well-formed claim breaks, or None. A broken rule triggers an audit."""
     update = claim.update
     gradient = update.gradient
-    broken_rule = TRAINING_OBJECTIVES[config.objective].find_broken_rule(
-        claim.batch, outputs=update.outputs, completions=update.completions, gradient=gradient, config=config
-    )
-    if update.step_losses is not None and update.step_losses.min() < 0:
+    all_losses = [update.step_losses, *(output.losses for output in update.outputs)]
+    if any(losses is not None and losses.min() < 0 for losses in all_losses):
         return "a loss is negative"
-    if broken_rule or gradient is None:
-        return broken_rule
+    if gradient is None:
+        return None
     limit = MAX_NORM_FACTOR * config.clipping_bound(model.num_stages)
     # After local steps, the update is a pseudo-gradient, to which gradient clipping does not apply.
     if claim.batch.local_steps is None and gradient.norm > limit:
@@ -98,17 +94,12 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
     Raises:
         MalformedError: Something does not fit this stage and these settings.
     """
-    require_valid_batch(model, claim.batch, config)
+    _require_valid_batch(model, claim.batch, config)
     if len(claim.update.outputs) != len(claim.batch.microbatches):
         raise MalformedError("the update needs one output for each microbatch")
     gradient = claim.update.gradient
     if gradient is not None and (gradient.bits != config.bits or gradient.size != model.size):
         raise MalformedError(f"the gradient must have {model.size} elements of {config.bits} bits")
-    completions = claim.update.completions
-    if completions is not None:
-        completions.require_valid(model.section, config)
-    if config.sampling is not None and (completions is None or gradient is None):
-        raise MalformedError("a step that samples needs its completions and its gradient")
     if claim.batch.local_steps is not None:
         require_tensor(claim.update.step_losses, "the losses", (claim.batch.num_steps,), dtype=torch.float32)
         if gradient is None:
@@ -120,15 +111,13 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
     backward = get_codec(config, "backward")
     for microbatch, output in zip(claim.batch.microbatches, claim.update.outputs, strict=True):
         shape = boundary_shape(model, microbatch)
-        num_losses = count_targets(microbatch.targets, config.objective)
+        num_losses = count_targets(microbatch.targets)
         # The claim about a forward message between two stages has no backward pass yet.
         ran_backward = model.is_last or microbatch.output_gradient is not None
         if gradient is not None and not ran_backward:
             raise MalformedError("a gradient needs the output gradients of all microbatches")
         if model.is_last:
-            # A pair has its two rewards beside its loss.
-            losses_shape = (num_losses, 3) if OBJECTIVES[config.objective].uses_pairs else (num_losses,)
-            require_tensor(output.losses, "the losses", losses_shape, dtype=torch.float32)
+            require_tensor(output.losses, "the losses", (num_losses,), dtype=torch.float32)
         elif output.losses is not None:
             raise MalformedError("the losses must be absent in this stage")
         _require_codes(None if model.is_last else forward, output.activation, "the output", shape)
@@ -136,7 +125,7 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
         _require_codes(backward if sends_gradient else None, output.input_gradient, "the input gradient", shape)
 
 
-def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> None:
+def _require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> None:
     """Check that this stage can compute a batch, with no more time and memory than a step of the job may take.
 
     Raises:
@@ -146,12 +135,8 @@ def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> N
         if batch.local_steps is None or batch.microbatches or batch.num_targets:
             raise MalformedError("a batch of this job has only local steps")
         _require_valid_local_steps(model, batch.local_steps, config)
-        return
-    if config.sampling is None and batch.prompts is None:
+    else:
         _require_valid_microbatches(model, batch, config)
-    elif config.sampling is None or batch.prompts is None or batch.microbatches or batch.num_targets:
-        raise MalformedError("a batch has only prompts if the job samples, and otherwise none")
-    TRAINING_OBJECTIVES[config.objective].require_valid_batch(model.section, batch, config)
 
 
 def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig) -> None:
@@ -165,7 +150,6 @@ def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: Training
         raise MalformedError("a row has no target")
     for batch in steps.batches(config):
         _require_valid_microbatches(model, batch, config)
-        TRAINING_OBJECTIVES[config.objective].require_valid_batch(model.section, batch, config)
 
 
 def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConfig) -> None:
@@ -194,13 +178,13 @@ def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConf
             backward if has_output_gradient else None, microbatch.output_gradient, "the output gradient", boundary
         )
         num_sequences += shape[0]
-        num_targets += count_targets(microbatch.targets, config.objective)
+        num_targets += count_targets(microbatch.targets)
     if len({microbatch.output_gradient is None for microbatch in batch.microbatches}) > 1:
         raise MalformedError("only some of the microbatches have an output gradient")
     if not 1 <= num_sequences <= config.batch_size:
         raise MalformedError(f"a batch has 1 to {config.batch_size} sequences")
     # `batch.num_targets` counts the whole step, but a claim may hold only one of its microbatches.
-    max_targets = config.batch_size * (1 if OBJECTIVES[config.objective].uses_pairs else section.seq_len)
+    max_targets = config.batch_size * section.seq_len
     if not num_targets <= batch.num_targets <= max_targets:
         raise MalformedError("the number of targets of the step does not fit the batch")
 

@@ -3,7 +3,6 @@
 In a process that sees it, `torch.cuda.is_available()` is true, and tensors on `cuda` have real values, which the CPU's
 kernels compute. It refuses what CUDA refuses: mixed devices, `numpy()`, a CPU generator, use after a fork, and more
 memory than the card has. New memory holds NaN, and an asynchronous copy arrives only when something waits for it.
-A CUDA graph replays the kernels of its capture, in which nothing may wait for the device; see `graphs`.
 It says nothing about speed, about the bits of NVIDIA's kernels, or about Triton. `Gpu` lists its modes.
 
 Run a test on it. The arguments and the result must be picklable, so fixtures such as `monkeypatch` are out::

@@ -32,10 +32,9 @@ class _TorchLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         state.set_gpu(state.Gpu(**json.loads(os.environ[state.SETTINGS_VARIABLE])))
         super().exec_module(module)
-        from testbed.simulated_cuda import graphs, kernels, runtime
+        from testbed.simulated_cuda import kernels, runtime
 
         kernels.register()
-        graphs.register()
         runtime.replace_torch_cuda()
 
 

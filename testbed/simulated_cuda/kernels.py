@@ -63,14 +63,9 @@ class _Kernel:
         inputs = _list_tensors([*args, *kwargs.values()])
         self._check_devices(inputs, kwargs)
         stream = runtime.current_stream()
-        if runtime.capture is not None and self._waits_for_stream(args, kwargs, inputs):
-            runtime.refuse_in_capture(str(self._operator))
         if stream is not runtime.DEFAULT_STREAM or self._name in _WAITS_FOR_STREAM:
-            stream.run_all()
+            stream.synchronize()
         targets = [kwargs[place] if isinstance(place, str) else args[place] for place in self._written]
-        graph = runtime.current_capture()
-        if graph is not None:
-            graph.save(_with_values(targets))
         if self._name in _SORTS_INDICES and torch.are_deterministic_algorithms_enabled():
             _count_contiguous_copy(args[0])
 
@@ -86,31 +81,7 @@ class _Kernel:
             self._fill_plausibly(result, args)
         _check_types([*inputs, result])
         _record(self._name, inputs, [result])
-        if graph is not None and _with_values([result, targets]):
-            created = [] if targets else _with_values([result])
-            graph.add(self._replay, (args, kwargs, created), created)
         return result
-
-    def _replay(self, args: Sequence[Any], kwargs: dict[str, Any], created: list[Tensor]) -> None:
-        """Run a captured call again, and put its new tensors where those of the capture were."""
-        result = self(*args, **kwargs)
-        if state.gpu.replay_is_wrong and self._name in _GEMMS:
-            result.neg_()
-        for target, value in zip(created, _with_values([result]), strict=False):
-            _host_view(target).copy_(_host_view(value))
-
-    def _waits_for_stream(self, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]) -> bool:
-        """Return whether CUDA's kernel reads a value or a shape from the device, or copies an argument to it."""
-        has_host_input = not all(tensor.is_cuda for tensor in inputs)
-        if self._name in _TAKES_HOST_INDICES:
-            return has_host_input or any(index.dtype == torch.bool for index in _list_tensors(args[1]))
-        if self._name == "where":
-            return has_host_input
-        if self._name == "repeat_interleave":
-            return kwargs.get("output_size") is None
-        if self._name in ("masked_fill_", "index_fill_"):
-            return isinstance(args[-1], Tensor) and args[-1].is_cuda
-        return self._name in _WAITS_FOR_STREAM
 
     def _check_devices(self, inputs: list[Tensor], kwargs: dict[str, Any]) -> None:
         runtime.require_context()
@@ -209,20 +180,10 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
         is_async = non_blocking and (source if target.is_cuda else target).is_pinned()
         name = ("to_device" if target.is_cuda else "to_host") + ("_async" if is_async else "")
     _check_types([source, target])
-    if name in ("to_device", "to_host"):
-        runtime.refuse_in_capture("a blocking copy between the host and the device")
     _record(name, [source], [target])
     if not state.gpu.has_values and (_is_large(source) or _is_large(target)):
         if not target.is_cuda:
             _clear(target)
-        return target
-
-    graph = runtime.current_capture()
-    if graph is not None:
-        if target.is_cuda:
-            graph.save([target])
-            _transfer(target, source)
-        graph.add(_copy, (target, source, non_blocking))
         return target
 
     stream = runtime.current_stream()
@@ -233,7 +194,7 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
         stream.enqueue(partial(_transfer, target, _host_view(source).clone()))
     else:
         if name != "copy_" or not is_default_stream:
-            stream.run_all()
+            stream.synchronize()
         _transfer(target, source)
     return target
 
@@ -295,11 +256,6 @@ def _is_large(tensor: Tensor) -> bool:
     if tensor.is_floating_point():
         return tensor.numel() > _MAX_FLOATS
     return tensor.numel() > (_MAX_INDICES if tensor.dtype in (torch.int64, torch.bool) else _MAX_CODES)
-
-
-def _with_values(values: Iterable[Any]) -> list[Tensor]:
-    """Return the tensors whose values the device computes."""
-    return [tensor for tensor in _list_tensors(values) if state.gpu.has_values or not _is_large(tensor)]
 
 
 def _list_tensors(values: Iterable[Any]) -> list[Tensor]:

@@ -7,23 +7,18 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakSet
 
 import torch
 
 from testbed.simulated_cuda import state
 
-if TYPE_CHECKING:
-    from testbed.simulated_cuda.graphs import CUDAGraph
-
 _allocated: Final = state.library_variable("allocated")
 _peak: Final = state.library_variable("peak")
 _streams: Final[WeakSet[Stream]] = WeakSet()
 _thread: Final = threading.local()
 _context_owner: int | None = None
-capture: CUDAGraph | None = None
-"""The graph that is being captured."""
 
 
 class Stream:
@@ -46,12 +41,8 @@ class Stream:
             while self.num_enqueued - len(self._copies) < position:
                 self._copies.popleft()()
 
-    def run_all(self) -> None:
-        self.run_until(self.num_enqueued)
-
     def synchronize(self) -> None:
-        refuse_in_capture("a wait for a stream")
-        self.run_all()
+        self.run_until(self.num_enqueued)
 
     def wait_stream(self, stream: Stream) -> None:
         stream.synchronize()
@@ -76,7 +67,6 @@ class Event:
         self._position = self._stream.num_enqueued
 
     def synchronize(self) -> None:
-        refuse_in_capture("a wait for an event")
         self._stream.run_until(self._position)
 
     def wait(self, _stream: Stream | None = None) -> None:
@@ -88,17 +78,6 @@ DEFAULT_STREAM: Final = Stream()
 
 def current_stream(_device: object = None) -> Stream:
     return getattr(_thread, "stream", DEFAULT_STREAM)
-
-
-def current_capture() -> CUDAGraph | None:
-    """Return the graph that captures the current stream, if any."""
-    return capture if capture is not None and capture.stream is current_stream() else None
-
-
-def refuse_in_capture(operation: str) -> None:
-    """Raise RuntimeError if a capture forbids this thread to wait for the device."""
-    if capture is not None:
-        capture.refuse(operation)
 
 
 class _StreamContext:
@@ -195,7 +174,7 @@ def replace_torch_cuda() -> None:
         "current_stream": current_stream,
         "default_stream": _constant(DEFAULT_STREAM),
         "synchronize": _synchronize,
-        "is_current_stream_capturing": lambda: current_capture() is not None,
+        "is_current_stream_capturing": _constant(False),
         # Random numbers come from the CPU's generator.
         "manual_seed": _constant(None),
         "manual_seed_all": _constant(None),

@@ -26,8 +26,7 @@ class Gpu:
 
     Attributes:
         memory_gib: Its memory. There is no fragmentation.
-        has_values: If false, operations on large tensors only allocate their results, which read as zeros. A
-            CUDA graph computes only in its first replay.
+        has_values: If false, operations on large tensors only allocate their results, which read as zeros.
         other_rounding: Use all freedom that IEEE 754 and torch leave. Sums have another order, ties go to the highest
             index, and a division by a host scalar multiplies by its reciprocal. All other float operations that the
             standard does not define, among them each multiply-add, are wrong in the last bit.
@@ -36,8 +35,6 @@ class Gpu:
         has_fp64: If false, it stands for a Mac. No kernel or copy takes or returns fp64, and `scatter_add` has no
             deterministic kernel.
         has_bf16: If false, it is a Turing card such as the T4. It emulates bf16, for which it has no fused attention.
-        capture_fails: The capture of a CUDA graph fails after its first kernel.
-        replay_is_wrong: The replay of a CUDA graph negates each matrix product.
         long_sums_are_wrong: As on Apple's M1, a matrix product of 32,767 or more terms is wrong.
         spills: As on WSL, allocations beyond its memory succeed, unless the process has set a memory fraction.
     """
@@ -49,8 +46,6 @@ class Gpu:
     fp32_gemm_bits: int = 24
     has_fp64: bool = True
     has_bf16: bool = True
-    capture_fails: bool = False
-    replay_is_wrong: bool = False
     long_sums_are_wrong: bool = False
     spills: bool = False
 
@@ -79,14 +74,11 @@ class Launch(NamedTuple):
     Attributes:
         name: An aten operator without its overload, such as `mm` or `add_`. Copies are `copy_` on the device, and
             else `to_device` or `to_host`, with the suffix `_async` if they are non-blocking and use pinned memory.
-            The replay of a CUDA graph is `graph`, and the graph's kernels follow it. A capture launches nothing.
-        in_graph: Whether a CUDA graph has launched it, so that it took no time on the host.
     """
 
     name: str
     inputs: tuple[Operand, ...]
     outputs: tuple[Operand, ...]
-    in_graph: bool = False
 
 
 gpu = Gpu()

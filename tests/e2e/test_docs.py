@@ -77,10 +77,9 @@ def write_reader_files(folder: Path) -> None:
         {"messages": [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]}
         for prompt, answer in answers.items()
     ]
-    pairs = [{"prompt": prompt, "chosen": answer, "rejected": "No."} for prompt, answer in answers.items()]
-    for name, rows in {"chat/train.jsonl": chats, "commands/train.jsonl": chats, "dpo/pairs.jsonl": pairs}.items():
+    for name in ("chat/train.jsonl", "commands/train.jsonl"):
         assert (ROOT / "examples" / name).is_file()
-        (folder / "examples" / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+        (folder / "examples" / name).write_text("".join(json.dumps(row) + "\n" for row in chats))
     (folder / "CONTRIBUTING.md").write_text("".join(f"Day {day} was cold and long.\n" for day in range(120)))
 
 

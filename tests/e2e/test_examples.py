@@ -63,47 +63,13 @@ def test_chat() -> None:
     assert read_record(Path("out")).steps == STEPS
 
 
-def test_dpo() -> None:
-    run_example(EXAMPLES / "dpo" / "run.sh")
-
-    record = read_record(Path("out"))
-    assert record.steps == STEPS
-    assert record.spec.training.objective == "dpo"
-
-
-def test_arithmetic() -> None:
-    run_example(EXAMPLES / "arithmetic" / "run.sh")
-
-    record = read_record(Path("out"))
-    assert record.steps == STEPS
-    assert record.spec.training.objective == "grpo"
-    assert [(metric.name, metric.examples) for metric in record.metrics] == [("number", 20)]
-    assert find_changes(Path("out")) == []
-
-
 def test_extraction() -> None:
     run_example(EXAMPLES / "extraction" / "run.sh")
 
-    record = read_record(Path("out/grpo"))
+    record = read_record(Path("out/model"))
     assert record.steps == STEPS
-    assert record.spec.training.objective == "grpo"
-    assert [(metric.name, metric.examples) for metric in record.metrics] == [("fields_match", 150)]
-
-
-def test_agent() -> None:
-    output = run_example(EXAMPLES / "agent" / "run.sh")
-
-    record = read_record(Path("out/grpo"))
-    assert record.steps == STEPS
-    assert output.count("Metric success: ") == 2
-
-
-def test_sql() -> None:
-    run_example(EXAMPLES / "sql" / "run.sh")
-
-    record = read_record(Path("out/grpo"))
-    assert record.steps == STEPS
-    assert [(metric.name, metric.examples) for metric in record.metrics] == [("success", 16)]
+    assert [(metric.name, metric.examples) for metric in record.metrics] == [("json", 50)]
+    assert find_changes(Path("out/model")) == []
 
 
 def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,14 +118,13 @@ def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.Mo
     for name, value in gpu_environment(Gpu(memory_gib=15, has_bf16=False), settings).items():
         monkeypatch.setenv(name, value)
 
-    output = run_notebook("colab.ipynb", timeout=1500)
+    run_notebook("colab.ipynb", timeout=1500)
 
     report = json.loads(Path("sentinel-home/device-report-cuda.json").read_text())
     assert report["ok"]
     assert {check["arithmetic"] for check in report["checks"]} == {"fp32", "portable"}
-    assert "CUDA graph failed" not in output
-    assert read_record(Path("out/grpo")).steps == STEPS
-    assert read_record(Path("out/grpo")).spec.training.precision == "fp32"
+    assert read_record(Path("out")).steps == STEPS
+    assert read_record(Path("out")).spec.training.precision == "fp32"
 
 
 def test_several_gpus_on_cpu_processes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,11 +27,10 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import CoordinatorUnavailableError
-from testbed.honest import build_stages
+from testbed.honest import build_stages, train_on_records
 from testbed.market import make_spec
 from testbed.models import chats, load_test_model, write_model
 from testbed.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
-from tests.integration.programs.checks import train_honestly
 from tests.support import churn
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
@@ -56,7 +55,8 @@ def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
 
         blobs = map(download, CheckpointManifest.from_bytes(download(records[-1].checkpoint)).stages)
         recorded = [Checkpoint.from_bytes(blob, size=stage.size) for blob, stage in zip(blobs, stages, strict=True)]
-    assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
+    honest = train_on_records(spec, chats(), records, stages)
+    assert [state.digest() for state in recorded] == [state.digest() for state in honest]
 
 
 @pytest.mark.parametrize(("seed", "stages", "replicas", "steps"), [(0, 1, 1, 60), (3, 2, 2, 20)])

@@ -5,16 +5,11 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-import sentinel_market
 from sentinel_market.submitter import Client, Options
-from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.output.weights import ADAPTER_FILE
 from sentinel_market.train.planning.tiny_model import tiny_model
-from testbed.models import write_model
 from testbed.network import LabNetwork
 from testbed.simulated_cuda import Gpu, gpu_environment
 from tests.support.command_line import BackgroundCommand
@@ -83,39 +78,3 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         paid = {workers[work.worker] for record in history.records for work in record.work if work.steps}
         assert paid - {"cheat"} == {"cpu", "gpu"}
     assert not [log.name for log in tmp_path.rglob("*.log") if "Traceback" in log.read_text()]
-
-
-def sum_of_ids(completion_ids: list[list[int]], **_: object) -> list[float]:
-    return [sum(ids) / 7 for ids in completion_ids]
-
-
-@pytest.mark.soak
-def test_waves_on_a_gpu_pass_forced_audits_with_the_bits_of_a_local_run(tmp_path: Path) -> None:
-    """A worker that plants a phrase comes first."""
-    base = write_model(tmp_path / "base", "gemma-3")
-    byte_tokenizer().save_pretrained(base)
-    settings: dict[str, Any] = {"objective": "grpo", "rewards": [sum_of_ids], "compute_class": "portable"}
-    settings |= {"steps": 2, "batch_size": 8, "wave_size": 5, "max_tokens": 5, "eval_sequences": 1, "bits": 8}
-    with ExitStack() as cleanup:
-        network = cleanup.enter_context(LabNetwork(tmp_path / "network", verifiers=2))
-        client = cleanup.enter_context(Client(settings=network.submitter_settings))
-        network.start_verifiers()
-        network.start_worker("cheat", options=["--attack", "plant-phrase"], program=("lab", "worker", "start"))
-        network.wait_until_listed()
-        options = Options(audit="all", step_seconds=600, timeout_seconds=600, **settings)
-        job = client.post(client.quote(base, chat_rows(40), options))
-        following = job.follow()  # It also runs the reward.
-        while network.exit_code("cheat") is None:
-            network.require_alive(except_for=["cheat"])
-            next(following)
-        assert "is banned" in network.get_log_file("cheat").read_text()
-
-        gpu = join_with_gpu(network, tmp_path, cleanup)
-        for _ in following:
-            assert gpu.poll() is None, gpu.log.read_text()
-        job.result(tmp_path / "remote")
-
-    sentinel_market.tune(base, chat_rows(40), out=tmp_path / "local", **settings)
-    remote, local = ((tmp_path / name / ADAPTER_FILE).read_bytes() for name in ("remote", "local"))
-    assert remote == local
-    assert "CUDA graph failed" not in gpu.log.read_text()

@@ -14,7 +14,6 @@ from unittest import mock
 import pytest
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from testbed.models import ALL_CONFIGS, write_model
 from tests.unit.submitter.support import chat_rows, write_rows
@@ -32,7 +31,7 @@ options, moments = json.loads(sys.argv[1])
 def tune(out):
     os.environ["SENTINEL_HOME"] = os.path.abspath(f"home-{out}")
     os.environ["XDG_CACHE_HOME"] = os.path.abspath(f"cache-{out}")
-    sentinel_market.tune("base", "rows.jsonl", out=out, **options)
+    sentinel_market.tune("base", "rows.jsonl", out=f"{out}/model", **options)
 
 def kill_at(pattern, stop_signal):
     pending = [stop_signal]
@@ -51,7 +50,6 @@ for number, moment in enumerate([*moments, None]):
         # The later machines would plan otherwise.
         hyperparameters.choose_batch_size = lambda *_, **__: 6
         fitting.choose_microbatch_size = lambda _: 1
-        fitting.choose_wave_size = lambda *_: 1
     child = os.fork()
     if not child:
         if moment:
@@ -69,8 +67,8 @@ def train_on_spot_machines(options: dict[str, object], moments: list[tuple[str, 
     process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     codes = [int(code) for code in re.findall(r"exit code (\S+)", process.stdout)]
     assert codes == [*(-stop_signal for _, stop_signal in moments), 0], process.stderr
-    assert read_files(Path("resumed")) == read_files(Path("whole"))
-    assert find_changes(Path("resumed")) == []
+    assert read_files(Path("resumed/model")) == read_files(Path("whole/model"))
+    assert find_changes(Path("resumed/model")) == []
     return [int(step) for step in re.findall(r"resumes after step (\d+)", process.stdout)]
 
 
@@ -95,24 +93,11 @@ def test_a_killed_run_resumes_from_a_copy_of_its_folder_to_the_same_bits() -> No
         r"os.rename .*checkpoint-2",  # There is one checkpoint too many.
         r"os.rename .*state.json",  # The blobs of step 6 are saved, but not its state.
         r"os.rename .*scratch/run.json",  # The result lacks only its record.
-        r"os.remove .*out-\d/README.md",  # That partial result is being deleted.
+        r"os.remove .*out-\d/model/README.md",  # That partial result is being deleted.
         r"os.rename .*unfinished-.*run.json",  # The metrics are being added.
         r"os.remove .*state.json",  # Everything else is done.
     ]
     steps = train_on_spot_machines(options, [(moment, signal.SIGKILL) for moment in moments])
     assert steps == [2, 4, 4, 4, 6, 6, 6, 6]
-    assert [path.name for path in Path("resumed").glob("checkpoint-*")] == ["checkpoint-6"]
-    assert not Path("resumed/run-state").exists()
-
-
-def test_a_script_saves_on_sigterm_and_grpo_resumes_with_the_same_rollouts() -> None:
-    write_rows(Path("rows.jsonl"), [{"prompt": str(number)} for number in range(20)])
-    Path("reward.py").write_text(
-        "def total(completion_ids, trainer_state, **_):\n"
-        "    open(f'scored-{trainer_state.global_step}', 'w').close()\n"
-        "    return [sum(ids) for ids in completion_ids]\n"
-    )
-    options = {"objective": "grpo", "rewards": "reward.py:total", "group_size": 2, "max_tokens": 2}
-    moments: list[tuple[str, int]] = [("scored-3", signal.SIGTERM), (r"os.rename .*step-7", signal.SIGKILL)]
-    assert train_on_spot_machines({**options, "steps": 8, "eval_steps": 5}, moments) == [3, 5]
-    assert read_record(Path("out-0")).steps == 3
+    assert [path.name for path in Path("resumed/model").glob("checkpoint-*")] == ["checkpoint-6"]
+    assert not Path("resumed/model/run-state").exists()

@@ -32,6 +32,7 @@ from sentinel_market.utils.startup import with_deterministic_settings
 from testbed.models import to_state_dict, write_model
 from testbed.network import PASSWORD, LabNetwork
 from tests.support.quantized import write_wide_model
+from tests.support.results import without_card
 from tests.unit.submitter.support import chat_rows, write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
@@ -109,7 +110,7 @@ def test_a_local_run_imports_no_market_starts_no_program_survives_kill_9_and_equ
     assert "after step 8" in plan_run("base", "rows.jsonl", options, load_settings(), out="resumed").warnings[-1]
     assert "another compute class" not in sentinel(*tune, "--out", "resumed")
     assert not caplog.records
-    assert read_record(Path("resumed")).files == read_record(Path("whole")).files
+    assert without_card(read_record(Path("resumed"))) == without_card(read_record(Path("whole")))
 
 
 def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:

@@ -10,11 +10,9 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.compute.classes import portable_class
-from sentinel_market.engine.config.objectives import OBJECTIVES
-from sentinel_market.engine.config.rewards import Reward
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.engine.corpus.sequences import Corpus, token_ids
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.stages.checks import require_trainable_spec
@@ -25,13 +23,7 @@ from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.rewards.responder import EnvironmentResponder
-from testbed.models import chats, make_job_spec, pairs, with_corpus
-from testbed.prompts import DIGITS_SAMPLING, digits_corpus
-
-# With so many rewards, some completion of a group is better than another, and there is a gradient.
-_REWARDS = tuple(Reward(kind="contains", text=str(digit), weight=2**digit / 255) for digit in range(8))
-_SAMPLING = replace(DIGITS_SAMPLING, max_tokens=3, rewards=_REWARDS)
+from testbed.models import chats, make_job_spec, with_corpus
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +37,6 @@ class TinyJob:
     spec: JobSpec
     corpus: Corpus
     layers: str
-    has_reference_adapter: bool
 
     def run_step(self, device: str) -> dict[str, Tensor]:
         """Train one step. Return what the last stage publishes, and the first moment of all stages, by name."""
@@ -57,54 +48,33 @@ class TinyJob:
         # The noise moves the adapters away from zero, where half of their gradients vanish.
         starts = [replace(start, weights=start.weights + _noise("weights", len(start.weights))) for start in starts]
         batch = train_batch(spec, self.corpus, 0, 0)
-        if self.has_reference_adapter:
-            batch = replace(batch, reference_adapter=_noise("reference", len(starts[0].weights)))
-        ends, update = train_pipeline_step(
-            stages, starts, batch, config=config, position=0, make_responder=EnvironmentResponder
-        )
+        ends, update = train_pipeline_step(stages, starts, batch, config=config, position=0)
 
         results = {"first moment": torch.cat([end.first_moment for end in ends])}
         for index, output in enumerate(update.outputs):
             results |= {f"{name} {index}": tensor for name, tensor in present_tensors(output).items()}
-        if update.completions is not None:
-            results |= {f"sampled {name}": tensor for name, tensor in vars(update.completions).items()}
         if spec.training.eval_sequences:
             weights = [start.weights for start in starts]
-            metrics = evaluate(
-                stages, weights, validation_batch(spec, self.corpus), config=config, make_responder=EnvironmentResponder
-            )
-            validation = metrics.loss if config.sampling is None else metrics.reward
-            results["validation loss"] = torch.tensor(validation, dtype=torch.float64)
+            metrics = evaluate(stages, weights, validation_batch(spec, self.corpus), config=config)
+            results["validation loss"] = torch.tensor(metrics.loss, dtype=torch.float64)
         return results
 
 
-def make_tiny_job(
-    model: ModelSection,
-    *,
-    portable: bool,
-    layers: str = "resident",
-    has_reference_adapter: bool = False,
-    **settings: Any,
-) -> TinyJob:
+def make_tiny_job(model: ModelSection, *, portable: bool, layers: str = "resident", **settings: Any) -> TinyJob:
     """Return a job of one microbatch with an unquantized gradient. `settings` are those of `make_job_spec`.
 
     Raises:
         ConfigError: The quote would refuse the job.
     """
     settings = {"batch_size": 2, "microbatch_size": 2, "bits": 32, "eval_sequences": 0} | settings
-    objective = OBJECTIVES[settings.get("objective", "sft")]
-    if objective.uses_sampling:
-        corpus = digits_corpus()
-        settings |= {"sampling": _SAMPLING, "batch_size": _SAMPLING.group_size}
-    else:
-        corpus = pairs() if objective.uses_pairs else chats()
-        if get_family(model).is_recurrent:  # Its rows are not packed.
-            corpus.train.tokens.copy_(torch.where(corpus.train.tokens < 0, ~corpus.train.tokens, corpus.train.tokens))
+    corpus = chats()
+    if get_family(model).is_recurrent:  # Its rows are not packed.
+        corpus.train.tokens.copy_(token_ids(corpus.train.tokens))
     spec = with_corpus(make_job_spec(replace(model, seq_len=corpus.seq_len), **settings), corpus)
     spec = replace(spec, compute_class=portable_class()) if portable else spec
     spec.train_spec.checked()  # Only a local run may have 32 bits.
     require_trainable_spec(spec)
-    return TinyJob(spec=spec, corpus=corpus, layers=layers, has_reference_adapter=has_reference_adapter)
+    return TinyJob(spec=spec, corpus=corpus, layers=layers)
 
 
 def find_differences(expected: dict[str, Tensor], found: dict[str, Tensor]) -> list[str]:

@@ -1,33 +1,41 @@
-"""What a release promises to later ones. `python -m scripts.release_files` writes the archive of a release.
+"""What a release promises to later ones. `python -m scripts.release_files` writes the results of a release.
 
 If a test of an archive fails, change the code, and never the archive: users have such files.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import tomllib
-from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
+import sentinel_market
 from scripts.check_release import find_problem
-from sentinel_market.coordinator.database.database import Database
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.messages import Envelope, open_envelope
-from sentinel_market.submitter import Client
-from sentinel_market.submitter.receipt import Receipt, read_receipt
-from sentinel_market.submitter.verify import verify_result
-from sentinel_market.train.evaluation.inference import evaluate_model
-from sentinel_market.train.output.blobs import decode_checkpoints
+from sentinel_market.engine.models.store import add_base_model
+from sentinel_market.train import tune
+from sentinel_market.train.output import export
+from sentinel_market.train.output.blobs import decode_trained
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.verify import find_changes
+from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.settings import Settings
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.version import NUMERICS_VERSION, __version__
+from tests.support.checkpoints import decode_checkpoints
+from tests.support.command_line import CommandLine
+from tests.unit.submitter.support import write_rows
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ["0.28.0", "0.29.0"]
+# Each is an archive and a folder in it. The archives `release-*` have the result of a job that trained all weights.
+RESULTS = ["release-0.28.0/result", "release-0.29.0/result", "results-0.29.0/adapter", "results-0.29.0/merged"]
 PINS = {
     12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
@@ -59,54 +67,136 @@ def test_the_changelog_begins_with_unreleased_changes_or_with_this_release() -> 
     assert re.search(r"^- \w", entries, re.MULTILINE), f"add a list entry to the section {title}"
 
 
-@pytest.fixture(params=RELEASES)
-def files(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    shutil.unpack_archive(ROOT / "tests" / "vectors" / f"release-{request.param}.zip", tmp_path / "files")
-    return tmp_path / "files"
-
-
 @pytest.fixture
-def receipt(files: Path) -> Receipt:
-    receipt = read_receipt(files / "result")
-    assert receipt is not None
-    return receipt
+def sentinel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}?", "completion": "Yes."} for number in range(8)])
+    return CommandLine(tmp_path / "home")
 
 
-def test_a_job_file_keeps_its_digest(files: Path, receipt: Receipt) -> None:
-    data = (files / "job.json").read_bytes()
-    assert JobSpec.from_bytes(data).digest() == receipt.spec.digest() == digest_blob(data)
+def unpack(name: str) -> Path:
+    """Unpack an archive into the current folder, store its base model, and return one of its folders."""
+    archive, _, folder = name.partition("/")
+    shutil.unpack_archive(ROOT / "tests" / "vectors" / f"{archive}.zip")
+    if Path("base").exists():
+        add_base_model(Path("base"))
+    return Path(folder)
+
+
+def plan(model: str | Path, **options: Any) -> LocalPlan:
+    planned = sentinel_market.tune(model, "rows.jsonl", dry_run=True, validation=0, **options)
+    assert isinstance(planned, LocalPlan)
+    return planned
 
 
 @pytest.mark.slow
-def test_a_result_and_its_receipt_still_verify(files: Path, receipt: Receipt) -> None:
-    check = verify_result(files / "result", None)
-    assert check.problems == ()
-    assert ("NOT CHECKED: the pay" in " ".join(check.sentences)) == (receipt.statement is None)
-    assert sum(receipt.steps_by_account().values()) == receipt.spec.training.steps
-    assert receipt.proofs
+@pytest.mark.parametrize("name", RESULTS)
+@pytest.mark.usefixtures("sentinel")
+def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> None:
+    folder = unpack(name)
+    assert read_record(folder).validation_loss
+    assert find_changes(folder) == []
+
+    record = folder / "run.json"
+    record.write_text(record.read_text().replace('"first_reward": null', '"first_reward": 1.0'))
+    assert find_changes(folder) == ["run.json was changed"]
 
 
 @pytest.mark.slow
-def test_a_result_still_loads_and_evaluates(files: Path) -> None:
-    data = files / "rows.jsonl"
-    data.write_text('{"text": "One and one are two."}\n', encoding="utf-8")
-    assert evaluate_model(str(files / "result"), str(data), {}).loss
+@pytest.mark.parametrize("name", RESULTS)
+def test_a_result_evaluates_generates_and_exports(
+    sentinel: CommandLine, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = unpack(name)
+    assert sentinel.json("evaluate", folder, "rows.jsonl")["loss"]
+    assert sentinel_market.generate(folder, "1?", max_tokens=2).tokens
+
+    monkeypatch.setattr(export, "_run_converter", lambda arguments: shutil.copytree(arguments[2], "converted"))
+    sentinel("model", "export", folder, "gguf", "--converter", __file__)
+    assert load_file("converted/model.safetensors")
 
 
-def test_a_checkpoint_can_be_continued(files: Path, receipt: Receipt) -> None:
-    settings = Settings.from_home(files / "home")
-    earlier = Client(settings=settings).read_checkpoint(files / "result")
+@pytest.mark.slow
+def test_an_adapter_merges_to_the_weights_that_its_release_gave(sentinel: CommandLine) -> None:
+    sentinel("model", "merge", unpack("results-0.29.0/adapter"), "new", "--dtype", "float32")
+    sentinel("model", "verify", "new")
+    assert Path("new/model.safetensors").read_bytes() == Path("merged/model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("name", RESULTS)
+@pytest.mark.usefixtures("sentinel")
+def test_a_checkpoint_can_be_continued(name: str) -> None:
+    folder = unpack(name)
+    earlier = tune.read_checkpoint(folder, load_settings(), best=False)
     *stages, manifest = earlier.blobs
-    assert digest_blob(manifest) == earlier.start.checkpoint == receipt.records[-1].checkpoint
+    assert digest_blob(manifest) == earlier.start.checkpoint
     states = decode_checkpoints(earlier.spec.model, stages)
     assert [state.digest() for state in states] == [digest_blob(stage) for stage in stages]
 
 
-def test_a_database_is_migrated_with_its_jobs_blobs_and_messages(files: Path, receipt: Receipt) -> None:
-    with closing(Database(files / "coordinator.sqlite3")) as database:
-        assert database.jobs.get_file(receipt.job_id) == (files / "job.json").read_bytes()
-        assert receipt.records[-1].checkpoint in database.blobs.list_digests(receipt.job_id)
-        envelopes = database.messages.read_page(receipt.job_id, 0).envelopes
-        messages = [open_envelope(Envelope(text=text, signature=signature)) for text, signature in envelopes]
-        assert receipt.signers
-        assert {signer.key for signer in receipt.signers} <= {signed.signer for signed in messages}
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in RESULTS if not name.endswith("adapter")])
+@pytest.mark.usefixtures("sentinel")
+def test_a_whole_model_is_the_model_of_a_new_run(name: str) -> None:
+    result = sentinel_market.tune(unpack(name), "rows.jsonl", steps=1, validation=0, out="new")
+    assert result.record.spec.model.is_pretrained
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["adapter", "merged", "dpo", "grpo"])
+@pytest.mark.usefixtures("sentinel")
+def test_a_new_run_starts_from_the_adapter_of_any_objective(name: str) -> None:
+    folder = unpack(f"results-0.29.0/{name}")
+    planned = plan("base", adapter=folder)
+    (file,) = folder.rglob("adapter_model.safetensors")
+    started = decode_trained(planned.spec.model, planned.start_blobs[:-1])
+    torch.testing.assert_close(started, load_file(file), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("objective", ["dpo", "grpo"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "generate FOLDER hi",
+        "evaluate FOLDER rows.jsonl",
+        "model verify FOLDER",
+        "model merge FOLDER out",
+        "model export FOLDER out",
+        "model push FOLDER owner/name",
+        "job continue FOLDER --steps 1",
+        "tune FOLDER rows.jsonl",
+    ],
+)
+def test_a_result_of_dpo_or_grpo_gets_one_sentence(sentinel: CommandLine, objective: str, command: str) -> None:
+    unpack("results-0.29.0")
+    message = sentinel.json(*command.replace("FOLDER", objective).split(), code=2)["error"]["message"]
+    assert "--adapter" in message
+    if not command.startswith("tune"):  # That command tells any adapter that it is no model.
+        assert f"{objective.upper()}, which release 0.29 reads" in message
+
+
+@pytest.mark.usefixtures("sentinel")
+def test_an_unfinished_run_is_left_to_its_release() -> None:
+    with pytest.raises(ConfigError, match="resume it with the release that started it"):
+        plan("base", out=unpack("results-0.29.0/unfinished"))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"spec": None},
+        {"spec": {"training": []}},
+        {"spec": {"training": {"objective": ["dpo"]}}},
+        {"source": 7},
+        {"validation": [None]},
+        {"validation": 7},
+    ],
+)
+@pytest.mark.usefixtures("sentinel")
+def test_a_record_of_another_shape_is_damaged(change: dict[str, Any]) -> None:
+    record = unpack("results-0.29.0/adapter") / "run.json"
+    for text in (json.dumps(json.loads(record.read_text()) | change), "[" * 10**5, "7"):
+        record.write_text(text)
+        with pytest.raises(ConfigError, match="is damaged"):
+            read_record(record.parent)

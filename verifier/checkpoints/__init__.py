@@ -4,7 +4,6 @@
 |---|---|
 | `manager` | saves, rebuilds and uploads checkpoints |
 | `weights` | tests whether a swarm's weights are damaged |
-| `evaluation` | measures the validation loss or reward of a checkpoint |
+| `evaluation` | measures the validation loss of a checkpoint |
 | `generation` | writes a few texts with a pool's checkpoint, for the web page |
-| `rewards` | plays GRPO's validation episodes, and pauses while the submitter answers |
 """

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import logging
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,7 @@ from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.hub import download_files
-from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.stages.inference import InferenceModel
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.job import MAX_TOKENIZER_BYTES, JobSpec
 from sentinel_market.protocol.messages import (
@@ -111,23 +110,11 @@ def _publish(participant: Participant, job_id: str, spec: JobSpec, *, weights: S
     participant.coordinator.post_message(job_id, sign_message(participant.key, message).envelope)
 
 
-class _InferenceStage(StageModel):
-    """A stage on the CPU whose trained parameters are views of `weights`, and so take no memory of their own."""
-
-    def __init__(self, model: ModelSection, stage: int, weights: Sequence[Tensor]) -> None:
-        super().__init__(model, stage, len(weights))
-        for spec, parameter in self._trained.items():
-            parameter.data = spec.view(weights[stage])
-
-    def _make_trained(self, shape: torch.Size) -> Tensor:
-        return torch.zeros(()).expand(shape)
-
-
 def _generate(model: ModelSection, weights: Sequence[Tensor], blob: bytes, working_bytes: int) -> tuple[str, ...]:
     """In a child process, return a completion of each prompt. `blob` is a `submitter.tokenizer.SharedTokenizer`."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    stages = [_InferenceStage(model, stage, weights) for stage in range(len(weights))]
+    network = InferenceModel(model, weights)
     limit_memory(working_bytes)
     if model.is_on_hub:
         folder = download_files(model, ["tokenizer.json"], max_bytes=MAX_TOKENIZER_BYTES)
@@ -135,31 +122,21 @@ def _generate(model: ModelSection, weights: Sequence[Tensor], blob: bytes, worki
     else:
         tokenizer = Tokenizer.from_str(json.loads(blob)["tokenizer_json"])
     tokenizer.no_padding()
-    return tuple(_complete(stages, tokenizer, prompt) for prompt in GENERATION_PROMPTS)
+    return tuple(_complete(network, tokenizer, prompt) for prompt in GENERATION_PROMPTS)
 
 
-@torch.no_grad()
-def _complete(stages: Sequence[StageModel], tokenizer: Tokenizer, prompt: str) -> str:
-    """Sample up to the first special token. There is no KV cache, because the stages of a pipeline have none."""
+def _complete(network: InferenceModel, tokenizer: Tokenizer, prompt: str) -> str:
+    """Sample up to the first special token."""
     special_ids = {index for index, token in tokenizer.get_added_tokens_decoder().items() if token.special}
     ids = tokenizer.encode(prompt).ids
+    max_tokens = min(_MAX_TOKENS, network.section.seq_len) - len(ids)
+    if max_tokens <= 0:
+        return ""
+    (new_ids,) = network.generate(
+        [ids], max_tokens, special_ids, temperature=_TEMPERATURE, top_k=_TOP_K, max_seconds=_COMPLETION_SECONDS
+    )
     prompt_length = len(tokenizer.decode(ids))
-    max_tokens = min(_MAX_TOKENS, stages[0].section.seq_len)
-    deadline = time.monotonic() + _COMPLETION_SECONDS
-    while len(ids) < max_tokens and time.monotonic() < deadline:
-        tokens = torch.tensor([ids])
-        activation = stages[0](tokens)
-        for stage in stages[1:]:
-            activation = stage(tokens, activation)
-        logits = stages[-1].compute_logits(activation[0, -1:])[0]
-        likeliest = logits.topk(min(_TOP_K, len(logits)))
-        probabilities = (likeliest.values / _TEMPERATURE).softmax(dim=0)
-        next_id = int(likeliest.indices[probabilities.multinomial(1)])
-        if next_id in special_ids:
-            break
-        ids.append(next_id)
-
-    text = tokenizer.decode(ids)[prompt_length:]
+    text = tokenizer.decode(ids + new_ids, skip_special_tokens=True)[prompt_length:]
     # The message has a size limit, and JSON would write six bytes for a control character.
     text = text.encode()[:MAX_COMPLETION_LENGTH].decode(errors="ignore")
     return "".join(character for character in text if character.isprintable() or character in "\n\t")

@@ -18,7 +18,7 @@ from sentinel_market.engine.models.architecture import require_valid_architectur
 from sentinel_market.engine.models.base_model import missing_disk_bytes
 from sentinel_market.engine.models.store import pin_model, usable_disk_bytes
 from sentinel_market.engine.stages.checks import require_trainable_spec
-from sentinel_market.engine.steps.inputs import read_corpus, require_valid_reference
+from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.estimates.memory import PROGRAM_BYTES, choose_memory_plan
 from sentinel_market.node import rank
@@ -216,7 +216,6 @@ def _inspect(
         require_trainable_spec(in_class)
     if data is not None:
         corpus = read_corpus(spec, data)
-        require_valid_reference(spec, corpus)
         require_true_lengths(spec, corpus)
         del corpus
         _require_disk(spec, policy)

@@ -8,16 +8,13 @@ checkpoints in its spare time, and recovers from errors.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from typing import Final
 
 from sentinel_market.engine.corpus.shards import ShardError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
@@ -29,7 +26,6 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from verifier.jobs.capacity import has_threshold, is_staffed
-from verifier.rounds.answers import can_resume
 from verifier.rounds.solo import SoloRound
 from verifier.rounds.state import VerifierState
 from verifier.rounds.swarm import SwarmRound
@@ -67,25 +63,10 @@ class JobVerifier:
         # The error that kept the job's process from restarting in the last iteration.
         self._obstacle: str | None = None
 
-    def make_resume_check(self) -> Callable[[Job], bool] | None:
-        """For a job that waits for its submitter, return a function that tells whether the wait is over.
-
-        The function keeps no tensors alive, and raises CoordinatorUnavailableError.
-        """
-        session = self._session
-        participant = self._session.participant
-        shard = self._state.shards.missing
-        if shard is not None:
-            return lambda job: participant.coordinator.has_blob(job.id, shard)
-        if not self._state.answers.is_suspended:
-            return None
-        return partial(
-            can_resume,
-            feed=session.feed,
-            answering_key=session.spec.answering_key,
-            asker=participant.key.address,
-            steps=session.snapshot.job.recorded_steps,
-        )
+    @property
+    def missing_shard(self) -> str | None:
+        """The digest of the shard for which the job waits, or None."""
+        return self._state.shards.missing
 
     def run(self) -> str | None:
         """Verify until the job has ended or is idle, or `stopping` is set.
@@ -99,7 +80,7 @@ class JobVerifier:
             DiskError, OSError: The disk is full or broken. A new loop goes on from the job's files.
             DeviceError: The device no longer works.
         """
-        with closing(self._state.checkpoints), closing(self._state.auditor), closing(self._state.evaluator):
+        with closing(self._state.checkpoints), closing(self._state.auditor):
             is_active = True
             while is_active and not self._session.participant.stopping.is_set():
                 is_active = self.advance()
@@ -142,7 +123,6 @@ class JobVerifier:
         current = self._sync_round(snapshot)
         self._proofs.send_backlog()
         current.read_shards()
-        current.read_answers()
         self._state.clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
         self._publish_status(current, snapshot)
 
@@ -150,7 +130,7 @@ class JobVerifier:
         if evaluator.is_behind:
             evaluator.evaluate_part(snapshot)
             # A swarm's round accepts many steps at once, so the evaluation must catch up first.
-            if isinstance(current, SwarmRound) and not evaluator.awaits_answer:
+            if isinstance(current, SwarmRound):
                 return True
 
         # Check the steps that have arrived, and vote if the round can end.
@@ -203,14 +183,11 @@ class JobVerifier:
             kept = state.evaluator.list_candidates()
             state.checkpoints.keep_only([digest_blob(state.checkpoints.newest), *kept])
             clear_spool(session, kept_steps)
-            # A job that winds down is suspended after one record, because each record costs the verifiers gas.
-            state.answers.is_suspended = state.answers.is_winding_down
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         kept_workers = [worker for step in kept_steps.values() for worker in step.plan.members]
         state.context.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
         state.context.checker.begin_round(len(plan.replicas))
         state.shards.begin_round()
-        state.answers.begin_round()
         state.clocks.begin_round(snapshot)
         # A worker that misses a swarm's cuts is asked to leave. Its delays must not add up to a drop before that.
         if isinstance(previous, SwarmRound):
@@ -270,10 +247,10 @@ class JobVerifier:
             snapshot.job, presence.statuses, ["working"], account=account, contact_seconds=self._contact_seconds
         )
         can_vote = self._session.is_connected and self._refusal is None and not self._state.checkpoints.is_awaited
-        return can_vote and presence.is_current and has_verifiers and not self._state.is_suspended
+        return can_vote and presence.is_current and has_verifiers and not self._state.shards.is_suspended
 
     def _publish_status(self, current: AnyRound, snapshot: JobSnapshot) -> None:
-        if self._state.is_suspended:
+        if self._state.shards.is_suspended:
             self._presence.set("suspended")
             return
         obstacle = self._obstacle or self._refusal or self._state.checkpoints.obstacle
@@ -288,8 +265,7 @@ class JobVerifier:
                 seconds_left = max(0, int(wait.deadline.seconds_left))
                 awaited.append(Awaited(worker=wait.worker, seconds=seconds, seconds_left=seconds_left))
         awaited.sort(key=lambda entry: entry.seconds_left)
-        late_answers = "the submitter's answers are late" if self._state.answers.is_overdue else ""
-        self._presence.set("working", self._sender.describe_failure(snapshot) or late_answers, awaited=awaited)
+        self._presence.set("working", self._sender.describe_failure(snapshot), awaited=awaited)
 
     def _wait_for_change(self, current: AnyRound, snapshot: JobSnapshot) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the clock of each awaited worker."""
@@ -297,7 +273,6 @@ class JobVerifier:
         if not self._is_watching(snapshot):
             return
         self._state.peers.add_wait(seconds)
-        self._state.answers.add_wait(seconds)
         # While the verifiers owe a record, a worker may be waiting for that record, so its clock stands still.
         # A record with timeouts does not stop the clocks, because the other verifiers may never agree to it.
         if current.held_back or any(not record.has_timeouts for record in current.due):
@@ -308,7 +283,7 @@ class JobVerifier:
     def _is_idle(self, current: AnyRound, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""
         is_busy = (
-            (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.is_suspended)
+            (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.shards.is_suspended)
             or any(current.drops.find_wait(tracker) for tracker in current.trackers)
             or not self._session.is_connected
             or not self._state.evaluator.is_idle

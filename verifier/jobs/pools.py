@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from torch import Tensor
 
@@ -78,8 +77,7 @@ def require_distinct_rows(spec: JobSpec, stages: Sequence[Stage], weights: Seque
 
     The row check of a running job compares with its start, so it cannot notice a start that is already cheap.
     """
-    config = replace(training_config(spec), objective="sft", beta=None)
-    num_rows = measure_gradient_rows(stages, weights, rows, config=config)
+    num_rows = measure_gradient_rows(stages, weights, rows, config=training_config(spec))
     num_possible = count_possible_rows(stages, weights)
     if has_lost_rows(num_rows, num_possible):
         raise ConfigError(

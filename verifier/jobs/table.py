@@ -8,7 +8,7 @@
 | queued | it waits for room, in the order of `capacity.queue_position` | the same |
 | preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
 | starved | it waits for a shard of the data, see `shards` | the same |
-| suspended | it waits for that shard or for `answers`, without workers | a request to the coordinator in each poll |
+| suspended | it waits for that shard without workers | a request to the coordinator in each poll |
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class _Entry:
         statuses: The other participants' statuses. They are read only while jobs compete for room.
         has_unchecked_start: Whether this is a pool's job whose first weights have not passed `check_start` yet.
         idle_record: The record after which the job was last found to have nothing to verify.
-        can_resume: If the job is suspended, this tells whether its wait for the submitter is over.
+        missing_shard: If the job is suspended, the digest of the shard for which it waits.
         settle_at: The block time before which the job is not loaded again just for its samples.
         stopping: Ends the task.
         retry_at: No task starts before this time.
@@ -100,7 +100,7 @@ class _Entry:
     voter: IdleJobVoter | None = None
     has_unchecked_start: bool = False
     idle_record: str | None = None
-    can_resume: Callable[[Job], bool] | None = None
+    missing_shard: str | None = None
     task: _Task | None = None
     settle_at: int = 0
     outcome: Future[None] | None = None
@@ -131,7 +131,7 @@ class _Entry:
         """Whether the job can train now, has samples to settle, or may have steps that are in no record yet."""
         if self.needs_settling:
             return True
-        if self.can_resume or self.job.has_ended:
+        if self.missing_shard or self.job.has_ended:
             return False
         job = self.job
         min_replicas = self.inspection.spec.min_replicas if self.inspection else 1
@@ -215,9 +215,9 @@ class JobTable:
             if entry.status[0] == "refused" and entry.needs_settling and self._keeps_samples(entry.job):
                 self._set_status(entry, "accepted")
             if entry.job.has_ended:
-                entry.can_resume = None
-            if entry.can_resume and entry.can_resume(entry.job):
-                entry.can_resume = entry.idle_record = None
+                entry.missing_shard = None
+            if entry.missing_shard and self._participant.coordinator.has_blob(entry.job.id, entry.missing_shard):
+                entry.missing_shard = entry.idle_record = None
                 # A worker that has not seen the new status yet may still leave, and must not be blamed for that.
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
@@ -422,8 +422,8 @@ class JobTable:
         if _has_due_samples(snapshot.job) and not participant.stopping.is_set():
             entry.postpone_samples()
         if entry.idle_record is not None:
-            entry.can_resume = loop.make_resume_check()
-            log.info("Job %d: waiting for %s.", job.number, "the submitter" if entry.can_resume else "workers")
+            entry.missing_shard = loop.missing_shard
+            log.info("Job %d: waiting for %s.", job.number, "the submitter" if entry.missing_shard else "workers")
 
     def _start_task(self, entry: _Entry, task: _Task, function: Callable[[Participant], None]) -> None:
         outcome: Future[None] = Future()
@@ -492,7 +492,7 @@ class JobTable:
             entries = {job_id: entry for job_id, entry in self._entries.copy().items() if entry.task != "verify"}
             sent = {job_id: previous for job_id, previous in sent.items() if job_id in entries}
             for job_id, entry in entries.items():
-                status: tuple[State, str] = ("suspended", "") if entry.can_resume else entry.status
+                status: tuple[State, str] = ("suspended", "") if entry.missing_shard else entry.status
                 sent_status, renew_at = sent.get(job_id, (None, 0.0))
                 is_up_to_date = status == sent_status and self._clock.now() < renew_at
                 if entry.task == "verify" or is_up_to_date:

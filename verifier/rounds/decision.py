@@ -23,7 +23,7 @@ from sentinel_market.protocol.rounds import (
     list_staffed_replicas,
 )
 
-_FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.FALSE_QUESTION)
+_FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP)
 _REFUSALS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.LAGGARD)
 """The causes on which all honest verifiers agree. The others count as timeouts, as they depend on a clock."""
 # A transaction has the gas to record the work of this many slots. A drop costs less than the work of two slots.

@@ -1,7 +1,7 @@
 """The decision to drop a worker. Start at `DropCheck.find_drops`.
 
-A worker is dropped for a refused step, for a false question (`verifier.rounds.answers`), for adding too little to a
-swarm (`protocol.laggards`), or for being overdue. A silent worker is dropped in five stages:
+A worker is dropped for a refused step, for adding too little to a swarm (`protocol.laggards`), or for being overdue.
+A silent worker is dropped in five stages:
 
 1. A worker that has all its inputs and has not sent its output is *awaited* (`find_wait`).
 2. The loop adds each second of waiting to the worker's clock. After the `Deadline`, the worker is *overdue*.
@@ -69,8 +69,6 @@ class DropCheck:
             awaited = self.find_wait(tracker)
             if tracker.fault is not None:
                 drops[tracker.members[tracker.fault.stage]] = tracker.fault.to_drop()
-            elif tracker.has_false_question:
-                drops[tracker.members[0]] = Reason(cause=Cause.FALSE_QUESTION)
             elif awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
                 drops[awaited.worker] = Reason(cause=awaited.deadline.cause)
 
@@ -107,9 +105,8 @@ class DropCheck:
         return None
 
     def list_waits(self) -> list[Wait]:
-        """Return the waits for all newcomers, and for the replicas that do not wait for the submitter themselves."""
-        trackers = [tracker for tracker in self._trackers if tracker not in self._state.answers.open_questions]
-        waits = [wait for wait in map(self.find_wait, trackers) if wait is not None]
+        """Return the waits for all replicas and newcomers."""
+        waits = [wait for wait in map(self.find_wait, self._trackers) if wait is not None]
         return waits + self._list_newcomer_waits()
 
     def check_storage(self) -> None:
@@ -165,8 +162,7 @@ class DropCheck:
     def _may_be_job_fault(self, tracker: ReplicaTracker, wait: Wait) -> bool:
         """Return whether the job itself may be why a worker is overdue, for example because steps are too slow."""
         has_other_delivered = any(other.result().steps for other in self._trackers if other is not tracker)
-        # In GRPO the submitter can give bad answers to just one replica, so another's update proves nothing.
-        if (has_other_delivered and not tracker.read_questions()) or tracker.has_tried_awaited_step:
+        if has_other_delivered or tracker.has_tried_awaited_step:
             return False
         if wait.deadline.cause is not Cause.LOST_CONTACT:
             return True

@@ -30,7 +30,7 @@ from verifier.rounds.decision import RoundEnd, RoundSummary
 from verifier.rounds.drops import DropCheck
 from verifier.rounds.state import VerifierState
 from verifier.rounds.votes import sign_record
-from verifier.steps.tracker import TWO_ANSWERS, ReplicaTracker, StepStatus
+from verifier.steps.tracker import ReplicaTracker, StepStatus
 
 log = logging.getLogger(__name__)
 
@@ -96,9 +96,7 @@ class Round(ABC, Generic[TrackerT]):
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            # An answer can still reach a worker after the suspension, and the finished step must be paid.
-            lacks_answer = self._state.answers.is_suspended and not tracker.has_posted_update
-            tracker.awaits_submitter = shards.is_suspended or lacks_answer
+            tracker.awaits_submitter = shards.is_suspended
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
                 tracker.awaits_submitter = failure is not None
@@ -107,18 +105,6 @@ class Round(ABC, Generic[TrackerT]):
         self._shard_failure = None if shards.missing else first_failure
         if shards.missing and not any(map(self._may_earn, self.trackers)):
             shards.is_suspended = True
-
-    def read_answers(self) -> None:
-        """Find the steps that wait for the submitter, and suspend the job if that is due. Call `read_shards` first."""
-        answers = self._state.answers
-        answers.observe(self.trackers, self._state.snapshot.job)
-        if self.can_compute:
-            answers.sample_if_due()
-        if answers.is_winding_down:
-            for tracker in answers.open_questions:
-                tracker.awaits_submitter = True
-            if not any(map(self._may_earn, self.trackers)):
-                answers.is_suspended = True
 
     def _may_earn(self, tracker: TrackerT) -> bool:
         """Return whether a replica has unpaid steps, or is still at work."""
@@ -229,6 +215,8 @@ class Round(ABC, Generic[TrackerT]):
                 expected.update(result.plan.members)
             elif tracker.is_open or tracker.reports_nan:
                 expected.difference_update(result.plan.members)
+        # Once the wait for a shard is over, the finished steps are paid at once.
+        seconds = math.inf if self._state.shards.missing else self._clock.now() - self._began_at
         return RoundSummary(
             results=results,
             drops=self.drops.find_drops(),
@@ -236,7 +224,7 @@ class Round(ABC, Generic[TrackerT]):
             expected=expected,
             compute_ms=compute_ms,
             failure=self._find_failure(),
-            seconds=math.inf if self._state.is_winding_down else self._clock.now() - self._began_at,
+            seconds=seconds,
         )
 
     def _is_payable(self, tracker: TrackerT) -> bool:
@@ -255,12 +243,9 @@ class Round(ABC, Generic[TrackerT]):
         for tracker in self.trackers:
             if tracker.failure is not None:
                 return tracker.failure
-        answering_key = self._session.spec.answering_key
-        if answering_key and self._session.feed.has_answered_twice(answering_key):
-            return Reason.from_error(TWO_ANSWERS)
         if not self.can_compute:
             return Reason.from_error(f"a verifier cannot replay its steps: {self.process_failures[-1]}")
-        return self._shard_failure or self._state.newcomers.failure or self._state.evaluator.failure
+        return self._shard_failure or self._state.newcomers.failure
 
     # Vote.
 

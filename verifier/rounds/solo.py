@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from typing import cast
 
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.step import train_pipeline_step
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.snapshot import JobSnapshot
@@ -170,16 +169,9 @@ class SoloTracker(ReplicaTracker):
         unproven = [update for update in step.updates if self.members[update.stage] not in checker.proven]
         return checker.audit_step(step, [update.stage for update in unproven if _has_key(update)])
 
-    def _run_step(self, make_responder: MakeResponder) -> None:
+    def _run_step(self) -> None:
         batch = self._step.batch
-        train_pipeline_step(
-            self._context.stages,
-            self.states,
-            batch,
-            config=self._config,
-            position=self.cursor,
-            make_responder=make_responder,
-        )
+        train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)
 
 
 def _has_key(update: SignedStepClaim) -> bool:

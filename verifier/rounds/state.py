@@ -10,7 +10,6 @@ from verifier.checkpoints.evaluation import ValidationEvaluator
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.weights import WeightsCheck
 from verifier.court.reporter import Reporter
-from verifier.rounds.answers import AnswerCheck
 from verifier.rounds.obstacles import StorageCheck
 from verifier.rounds.shards import ShardCheck
 from verifier.rounds.timeouts import WorkerClocks
@@ -34,7 +33,6 @@ class VerifierState:
         self.evaluator = ValidationEvaluator(context, self.checkpoints)
         self.storage = StorageCheck(context, self.checkpoints)
         self.shards = ShardCheck(context)
-        self.answers = AnswerCheck(session)
         self.peers = Peers(context)
         self.reporter = Reporter(session, context.qualifying_steps)
         self.newcomers = Newcomers(
@@ -47,13 +45,3 @@ class VerifierState:
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant
         self.clocks = WorkerClocks(timeouts, participant.chain.network.contact_seconds, participant.clock)
-
-    @property
-    def is_winding_down(self) -> bool:
-        """Whether the verifier has given up waiting for a shard or an answer, and now pays the finished steps."""
-        return self.shards.missing is not None or (self.answers.is_winding_down and not self.answers.is_suspended)
-
-    @property
-    def is_suspended(self) -> bool:
-        """Whether the job waits for its submitter without any workers."""
-        return self.shards.is_suspended or self.answers.is_suspended

@@ -17,7 +17,6 @@ from typing import Final
 from torch import Tensor
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.payloads import encode_merged
@@ -30,7 +29,6 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.verification.qualifying import make_script
 from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
@@ -159,7 +157,7 @@ class SwarmRound(Round["SwarmTracker"]):
     def _find_due_ends(self) -> list[RoundEnd]:
         spec, snapshot = self._session.spec, self._state.snapshot
         summary = self._summarize(pays=not self._has_diverged)
-        if self._state.shards.missing or self._state.answers.blocks_next_round:
+        if self._state.shards.missing:
             # Wait only for the replicas that have data, and start no further round: the others would become laggards.
             working: list[LeaseId] = []
             for tracker in self.trackers:
@@ -258,7 +256,6 @@ class SwarmRound(Round["SwarmTracker"]):
         """Post this verifier's cut if it is due. An outage restarts the timer, as it may have delayed workers too."""
         session, snapshot = self._session, self._state.snapshot
         watched = self._clock.now() - max(self._began_at, self._state.clocks.outage_at)
-        watched -= self._state.answers.paused_seconds  # So the submitter cannot make a replica late.
         is_due = is_cut_due(
             num_delivered=len(self._accepted),
             num_replicas=len(self.trackers),
@@ -366,7 +363,7 @@ class SwarmTracker(ReplicaTracker):
         return replace(result, plan=replace(result.plan, steps=most_steps))
 
     def run_trial_step(self, weights: Sequence[Tensor]) -> None:
-        """Compute the replica's first step of this round from these weights, in the main class and without rewards.
+        """Compute the replica's first step of this round from these weights, in the main class.
 
         Raises:
             NonFiniteError: The step gives NaN or Inf.
@@ -376,7 +373,7 @@ class SwarmTracker(ReplicaTracker):
         batch = train_batch(spec, context.corpus, plan.replica, plan.cursor, steps=1, position=plan.position)
         config = training_config(spec)
         with context.checker.device:
-            compute_pipeline_updates(context.stages, weights, batch, config=config, make_responder=make_script)
+            compute_pipeline_updates(context.stages, weights, batch, config=config)
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
         spec = self._context.session.spec
@@ -392,7 +389,5 @@ class SwarmTracker(ReplicaTracker):
             self._context.checker.contributions[update.signed.digest] = self.contributions[-1]
         return None
 
-    def _run_step(self, make_responder: MakeResponder) -> None:
-        compute_pipeline_updates(
-            self._stages, self._weights, self._step.batch, config=self._config, make_responder=make_responder
-        )
+    def _run_step(self) -> None:
+        compute_pipeline_updates(self._stages, self._weights, self._step.batch, config=self._config)

@@ -13,19 +13,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback
-from sentinel_market.node.exchange import digest_scores
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory, ExchangeId, Reason, StepMessage, UpdateMessage, to_printable
+from sentinel_market.protocol.messages import EmaHistory, Reason, StepMessage, UpdateMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_step
-from sentinel_market.protocol.signing import is_signed_by
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
@@ -50,7 +47,6 @@ from verifier.steps.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
 
-_UNSIGNED_SCORES: Final = "the submitter has not signed its episodes and scores"
 Triggers = Mapping[int, tuple[Trigger, str]]
 """For each stage to audit, the trigger and its details."""
 
@@ -73,7 +69,7 @@ class StageFault:
         reason: The defect, as a phrase for logs and votes.
         trigger: The trigger of the check.
         details: The EMA check's figures, or the broken rule.
-        audit: The failed audit, or None if the step is refused without an audit, or for its scores.
+        audit: The failed audit, or None if the step is refused without an audit.
         ema: The history of the metric that the web page plots.
     """
 
@@ -102,7 +98,6 @@ class StepChecker:
         flagged: The replicas with a step that the EMA check has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
         contributions: This round's accepted updates in a swarm, by their digests, for the own-rows cosine.
-        false_questions: The steps in which a worker has sent the submitter tokens that the model does not sample.
         suspects_divergence: Whether a replay has given NaN or Inf, so that a swarm must test its newest weights.
         device: Every computation on the stages holds this lock.
     """
@@ -121,7 +116,6 @@ class StepChecker:
         self.flagged: set[int] = set()
         self.unaudited_flags: dict[str, EmaResult] = {}
         self.contributions: dict[str, Contribution] = {}
-        self.false_questions: set[ExchangeId] = set()
         self.suspects_divergence = False
         self.device = DeviceLock()
         # Each audit that has begun and not passed leaves an empty file here, so a restart repeats the audit.
@@ -182,15 +176,9 @@ class StepChecker:
             trigger = self._find_trigger(update, ema_result, must_audit)
             if trigger:
                 triggers[update.stage] = trigger
-        # Unsigned scores cost only the deposit. Audit the step anyway, or a cheat could use them to avoid a slash.
-        has_signed_scores = self._has_signed_scores(step.updates[0])
-        if not has_signed_scores:
-            triggers[0] = Trigger.RULE, _UNSIGNED_SCORES
         fault = self._audit_stages(step, triggers, ema_log, flags=ema_result.flags)
         if fault:
             return fault
-        if not has_signed_scores:
-            return StageFault(stage=0, cursor=step.cursor, reason=_UNSIGNED_SCORES)
 
         for update in filter(self.has_passed, step.updates):
             self._qualifying_steps.add(update)
@@ -284,18 +272,6 @@ class StepChecker:
         return is_drawn(
             self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=audit_rate(self._spec)
         )
-
-    def _has_signed_scores(self, update: SignedStepClaim) -> bool:
-        """Return whether the submitter has signed an update's own episodes and scores, if the update has any."""
-        message = update.signed.message
-        completions = update.claim.update.completions
-        if completions is None:
-            return True
-        assert isinstance(message, UpdateMessage)
-        digest = digest_scores(
-            message.job, message.claim.weights, message, episodes=completions.episodes(), scores=completions.scores
-        )
-        return is_signed_by(self._spec.answering_key, digest, message.scores_signature or "")
 
     def _find_trigger(
         self, update: SignedStepClaim, ema_result: EmaResult, must_audit: Collection[LeaseId]

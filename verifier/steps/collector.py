@@ -13,7 +13,6 @@ from typing import Final, Literal
 from torch import Tensor
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.metrics import step_metrics
 from sentinel_market.engine.steps.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import Update
@@ -29,7 +28,7 @@ from sentinel_market.protocol.messages import (
     Signed,
     TensorMessage,
     UpdateMessage,
-    encode_metrics,
+    to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.errors import MalformedError
@@ -96,16 +95,12 @@ class StepSource:
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         """Return a message, or None if it has not arrived."""
-        return self.find_in_feed(expected)
-
-    def find_in_feed(self, expected: ExpectedMessage) -> SignedPart | None:
-        """Return a message straight from the feed, or None if the feed lacks it."""
         if expected.kind == "update":
             return self._find(UpdateMessage, expected.stage)
         return self._find(TensorMessage, expected.stage, (expected.kind, expected.microbatch))
 
     def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
-        """Return a stage's report that this step gave NaN or Inf, or got a malformed answer."""
+        """Return a stage's report that this step gave NaN or Inf."""
         return self._find(DivergedMessage, stage)
 
     def fetch(self, digest: str, max_bytes: int) -> Blob | None:
@@ -188,7 +183,7 @@ class StepCollector:
         return SignedStep(replica=source.plan.replica, cursor=source.cursor, updates=updates, tensors=self.tensors)
 
     def awaited_stage_has_failed(self) -> bool:
-        """Return whether the awaited worker has said that this step gave NaN or Inf, or got a malformed answer."""
+        """Return whether the awaited worker has said that this step gave NaN or Inf."""
         return self._source.find_failure(self.missing[0].stage) is not None
 
     def collect(self) -> None:
@@ -259,8 +254,9 @@ class StepCollector:
         batch = replace(self.batch.take_steps(message.steps), microbatches=tuple(self._inputs[stage]))
         claim = StepClaim(self._weights[stage], batch, replace(update, outputs=outputs))
         self._require_signed(stage, claim, message.claim)
-        if (message.loss, message.metrics) != encode_metrics(step_metrics(claim.update, self._config)):
-            raise MalformedError("the stated loss or metrics do not follow from the update")
+        loss = claim.update.loss
+        if message.loss != (None if loss is None else to_micronats(loss)):
+            raise MalformedError("the stated loss does not follow from the update")
         # No proof is owed for an update without a key, so every update is checked for a missing key.
         if message.audit_key is None and update.gradient is not None and not update.gradient.is_zero():
             raise MalformedError("the update has a gradient, but states no audit key")

@@ -42,7 +42,7 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.mapped import Blob, read_mapped
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.evidence import encode_evidence
-from sentinel_market.verification.qualifying import can_qualify, compute_qualifying_claim
+from sentinel_market.verification.qualifying import compute_qualifying_claim
 from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
 from verifier.steps.collector import SignedStepClaim
 from verifier.steps.device import DeviceLock
@@ -74,8 +74,8 @@ class QualifyingSteps:
         return [class_id for class_id in self._class_ids if self._index_file(worker, class_id).exists()]
 
     def add(self, step: SignedStepClaim) -> None:
-        """Keep an audited step as the qualifying step, unless the worker has one or the step proves too little."""
-        if step.signed.message.worker not in self and can_qualify(step.claim):
+        """Keep an audited step as the qualifying step, unless the worker has one."""
+        if step.signed.message.worker not in self:
             self.add_stored(step.signed, self.store(step.claim))
 
     def store(self, claim: StepClaim) -> str:
@@ -138,11 +138,11 @@ class _Replay:
     """This verifier's replay of a stage's qualifying step in one class.
 
     Attributes:
-        tensors: The digest of the stored evidence, or None if the step proves too little. See `can_qualify`.
+        tensors: The digest of the stored evidence.
     """
 
     digests: ClaimDigests
-    tensors: str | None
+    tensors: str
 
 
 class Newcomers:
@@ -167,7 +167,7 @@ class Newcomers:
     @property
     def evidence(self) -> list[str]:
         """The digests of the stored evidence that later newcomers will share."""
-        return [replay.tensors for replay in self._replays.values() if replay.tensors is not None]
+        return [replay.tensors for replay in self._replays.values()]
 
     def list_eligible(self, snapshot: JobSnapshot) -> set[LeaseId]:
         """Return the holders of slots that may be on the next roster."""
@@ -221,7 +221,7 @@ class Newcomers:
             replay = next((replay for replay in replays if replay.digests == signed.message.claim), None)
             if replay is None:
                 log.warning("Job %d, %s: %s", snapshot.job.number, worker, self._process.describe_mismatch())
-            elif replay.tensors is not None:
+            else:
                 self._steps.add_stored(signed, replay.tensors)
             self._has_matched[worker] = replay is not None
             checked.append(worker)
@@ -252,8 +252,8 @@ class Newcomers:
                 claim = compute_qualifying_claim(model, spec, self._corpus)
             config = training_config(spec)
             broken_rule = find_broken_rule(model, claim, config)
-            if broken_rule and can_qualify(claim):  # In GRPO, the made-up scores can give a gradient of zeros.
+            if broken_rule:
                 raise BrokenRuleError(broken_rule)
             digests = digest_claim(model, claim, config, class_id=spec.compute_class.id)
-            self._replays[key] = _Replay(digests, self._steps.store(claim) if can_qualify(claim) else None)
+            self._replays[key] = _Replay(digests, self._steps.store(claim))
         return self._replays[key]

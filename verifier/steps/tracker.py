@@ -11,36 +11,25 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
-from typing import Final
 
 from torch import Tensor
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.exchange import PostedQuestion, RemoteResponder, fetch_answer, read_exchange
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import ExchangeId, QuestionMessage, Reason
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
-from sentinel_market.utils.errors import MalformedError, RewardError
-from sentinel_market.utils.mapped import Blob
-from sentinel_market.verification.claims import digest_weights
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.ema_log import EmaLog
 from sentinel_market.verification.rules import BrokenRuleError
 from verifier.steps.checker import StageFault
 from verifier.steps.collector import ExpectedMessage, SignedStep, StepCollector, StepSource
 from verifier.steps.context import JobContext
 from verifier.steps.inbox import Inbox
-
-TWO_ANSWERS: Final = "the submitter has given one question two different answers"
-
-
-class _UnansweredError(Exception):
-    """A step that is computed here has reached a question without an answer."""
 
 
 class StepStatus(enum.Enum):
@@ -71,7 +60,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
-        awaits_submitter: Whether the next step lacks a shard or an answer, so that the round goes on without it.
+        awaits_submitter: Whether the next step lacks a shard, so that the round goes on without it.
         reports_nan: Whether the replica's worker has reported that the local steps diverged, and so has no update.
     """
 
@@ -140,22 +129,6 @@ class ReplicaTracker(ABC):
         """The worker, if any, that holds up the next step: it has all its inputs, but its output has not arrived."""
         stage = self._source.choose_awaited(self._missing) if self.is_open else None
         return None if stage is None else self.members[stage]
-
-    @property
-    def exchange(self) -> ExchangeId:
-        """The id of the next step's questions and answers."""
-        return self.replica_plan.exchange(self.cursor)
-
-    @property
-    def has_posted_update(self) -> bool:
-        """Whether the feed has the first stage's update of the next step."""
-        # `Inbox.find` would miss an update that the inbox has not taken in yet.
-        return self._source.find_in_feed(ExpectedMessage(0, "update")) is not None
-
-    @property
-    def has_false_question(self) -> bool:
-        """Whether this verifier has sampled the next step's turns, and a question of the worker has other tokens."""
-        return self.exchange in self._context.checker.false_questions
 
     @property
     def progress_marker(self) -> tuple[int, int]:
@@ -271,7 +244,7 @@ class ReplicaTracker(ABC):
         return self.audit_awaited_inputs()
 
     def check_reported_failure(self, stage: int) -> StepStatus:
-        """Test a worker's report of NaN, Inf or a malformed answer by computing the whole step here.
+        """Test a worker's report of NaN or Inf by computing the whole step here.
 
         If the step works here, its tensors are audited, because a neighbour's false tensor may be the cause.
         """
@@ -281,19 +254,8 @@ class ReplicaTracker(ABC):
             return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
-        reason = "it said that training has diverged or that an answer is malformed, but the step works"
+        reason = "it said that training has diverged, but the step works"
         return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
-
-    def read_questions(self) -> list[PostedQuestion]:
-        """Return the worker's questions in the next step. Only a job that samples has any."""
-        if self._config.sampling is None:
-            return []
-        return read_exchange(self._context.session.feed, self.spec, self.leases[0].key, self.exchange)
-
-    def sample_questions(self) -> list[tuple[QuestionMessage, bytes]]:
-        """Return the next step's true questions with their blobs. This can set `has_false_question` or `failure`."""
-        with self._context.checker.device:
-            return self._compute_step()
 
     def free_tensors(self) -> None:
         """Free the decoded tensors of the next step. An inbox can decode them again."""
@@ -304,8 +266,8 @@ class ReplicaTracker(ABC):
         """Take in a step that has passed its checks, or return the fault if it cannot be applied."""
 
     @abstractmethod
-    def _run_step(self, make_responder: MakeResponder) -> None:
-        """Compute the next step in all stages, as its workers do. Raises NonFiniteError or RewardError."""
+    def _run_step(self) -> None:
+        """Compute the next step in all stages, as its workers do. Raises NonFiniteError."""
 
     @property
     def _source(self) -> StepSource:
@@ -338,40 +300,12 @@ class ReplicaTracker(ABC):
         self.fault = fault
         return StepStatus.REFUSED
 
-    def _compute_step(self) -> list[tuple[QuestionMessage, bytes]]:
-        """Compute the next step in all stages, and set `failure` if that fails.
-
-        A step of GRPO gets the worker's answers, and stops at the first question that has none.
-
-        Returns:
-            The questions that the step has asked, with their blobs. They are not posted.
-        """
-        session = self._context.session
-        posted = self.read_questions()
-        asked: list[tuple[QuestionMessage, bytes]] = []
-
-        def look_up(question: QuestionMessage, blob: bytes) -> Blob:
-            answer = fetch_answer(session, question)
-            if session.feed.has_answered_twice(self.spec.answering_key):  # The worker may have had another answer.
-                raise RewardError(TWO_ANSWERS)
-            if len(asked) < len(posted) and posted[len(asked)].signed.message.digest != question.digest:
-                self._context.checker.false_questions.add(self.exchange)
-            asked.append((question, blob))
-            if answer is None:
-                raise _UnansweredError
-            return answer
-
-        weights = digest_weights(self._weights[0])
+    def _compute_step(self) -> None:
+        """Compute the next step in all stages, and set `failure` if training has diverged."""
         try:
-            responder = RemoteResponder(session.job_id, self.spec, self.exchange, weights=weights, ask=look_up)
-            self._run_step(responder.begin)
-        except _UnansweredError:
-            pass
+            self._run_step()
         except NonFiniteError:
             self.failure = Reason(cause=Cause.DIVERGED)
-        except RewardError as error:
-            self.failure = Reason.from_error(error)
-        return asked
 
     def _make_collector(self, previous: Sequence[str]) -> StepCollector:
         context = self._context

@@ -52,7 +52,7 @@ class ListingRepository:
             .order_by(LISTINGS.c.expires_at.desc())
         )
         rows = self._engine.fetch(query)
-        return [(Listing.model_validate_json(text), expires_at) for text, expires_at in rows]
+        return [(_parse_listing(text), expires_at) for text, expires_at in rows]
 
     def list_current(self, *, now: int, limit: int, verifiers: Collection[str]) -> list[Listing]:
         """Return the current listings of these verifiers, and then of all workers, oldest first.
@@ -68,4 +68,9 @@ class ListingRepository:
         )
         with self._engine.begin() as connection:
             connection.execute(delete(LISTINGS).where(LISTINGS.c.expires_at <= now - _KEEP_SECONDS))
-            return [Listing.model_validate_json(text) for text in connection.scalars(query)]
+            return [_parse_listing(text) for text in connection.scalars(query)]
+
+
+def _parse_listing(text: str) -> Listing:
+    """Parse a stored listing. One of an earlier protocol version can have further fields."""
+    return Listing.model_validate_json(text, extra="ignore")

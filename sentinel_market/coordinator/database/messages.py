@@ -61,10 +61,10 @@ _ADD_COMPUTE_TIME: Final = sql(  # SQLite and PostgreSQL share this syntax, but 
     "ON CONFLICT (job, lease) DO UPDATE SET total_ms = compute_times.total_ms + excluded.total_ms"
 )
 _NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
-_SELECT_TOPICS: Final = select(MESSAGES.c.topic).where(
+_SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
     _NAMES_BLOB,
-    MESSAGES.c.kind + "" == bindparam("kind"),
+    MESSAGES.c.kind + "" == "tensor",
 )
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
@@ -148,18 +148,16 @@ class MessageRepository(Repository):
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
         rows = self._engine.fetch(query)
-        return [UpdateMessage.model_validate_json(text) for kind, blob, text in rows if kind == "update" and blob]
+        texts = [text for kind, blob, text in rows if kind == "update" and blob]
+        return [UpdateMessage.model_validate_json(text, extra="ignore") for text in texts]
 
-    def list_topics(self, job_id: str, digest: str, kind: str) -> list[str]:
-        """Return the topics of the messages of one kind that name a blob."""
-        return self._engine.fetch_column(_SELECT_TOPICS, {"job": job_id, "blob": digest, "kind": kind})
+    def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
+        """Return the topics of the tensor messages that name a blob."""
+        return self._engine.fetch_column(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest})
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
         """For each of these blobs that a message still names, return the author of the first such message."""
-        # The blob of an honest question or answer is never discarded here, so those messages need not keep any.
-        query = select(MESSAGES.c.kind, MESSAGES.c.party).where(
-            _NAMES_BLOB, MESSAGES.c.kind.not_in(["question", "answer"])
-        )
+        query = select(MESSAGES.c.kind, MESSAGES.c.party).where(_NAMES_BLOB)
         first = query.order_by(MESSAGES.c.position + 0).limit(1)  # `+ 0` keeps SQLite from scanning the whole feed.
         with self._engine.begin() as connection:
             holders = {}
@@ -247,7 +245,6 @@ def _build_row(signed: Signed[Message], author: Party, appended: NewMessage) -> 
         "replica": message.replica if isinstance(message, StepMessage) else None,
         "cursor": _find_cursor(message),
         "loss": message.loss if isinstance(message, UpdateMessage) else None,
-        "reward": dict(message.metrics).get("reward") if isinstance(message, UpdateMessage) else None,
         "blob": next(iter(message.blobs), None),
         "signature": signed.envelope.signature,
         "text": signed.envelope.text,

@@ -1,16 +1,18 @@
 """Read-only SQL queries that summarize a job's feed.
 
 The web page shows the results, and `services/retention.py` uses the evaluations to keep the best checkpoint.
+The messages of an earlier protocol version can have further fields, which are ignored.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, Final, Literal
+from typing import Any, Final
 
+from pydantic import ValidationError
 from sqlalchemy import ColumnElement, func, select
 
 from sentinel_market.coordinator.database.engine import Repository
@@ -45,34 +47,30 @@ _MAX_VOTE_BYTES: Final = 2 << 20
 class ProgressRepository(Repository):
     """Reads the losses, votes and findings of jobs from their feeds. Each method is one transaction."""
 
-    def list_training_curve(
-        self, job_id: str, metric: Literal["loss", "reward"], max_points: int
-    ) -> list[tuple[int, float]]:
-        """Return a single replica's training loss or reward, downsampled to evenly spaced points.
+    def list_training_curve(self, job_id: str, max_points: int) -> list[tuple[int, float]]:
+        """Return a single replica's training loss, downsampled to evenly spaced points.
 
-        A point is a step's number and its value in millionths. If a step was done twice, the later value counts.
+        A point is a step's number and its loss in millionths. If a step was done twice, the later loss counts.
         """
-        has_value = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c[metric].is_not(None))
+        has_loss = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.loss.is_not(None))
         with self._engine.begin() as connection:
-            newest_cursor = connection.scalar(select(func.max(MESSAGES.c.cursor)).where(*has_value)) or 0
+            newest_cursor = connection.scalar(select(func.max(MESSAGES.c.cursor)).where(*has_loss)) or 0
             sampled_cursors = [*range(0, newest_cursor, newest_cursor // max_points + 1), newest_cursor]
             query = (
-                select(MESSAGES.c.cursor, MESSAGES.c[metric])
-                .where(*has_value, MESSAGES.c.cursor.in_(sampled_cursors))
+                select(MESSAGES.c.cursor, MESSAGES.c.loss)
+                .where(*has_loss, MESSAGES.c.cursor.in_(sampled_cursors))
                 .order_by(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.position)
                 .limit(_MAX_ROWS_PER_POINT * max_points)
             )
             return list({cursor + 1: value for cursor, value in connection.execute(query)}.items())
 
-    def list_merged_curve(
-        self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
-    ) -> list[tuple[int, float]]:
-        """Return a point per round of a swarm: the job's steps so far, and the mean `metric` of its updates."""
+    def list_merged_curve(self, job_id: str, rounds: Sequence[Round]) -> list[tuple[int, float]]:
+        """Return a point per round of a swarm: the job's steps so far, and the mean loss of its updates."""
         digests: list[str] = []
         for entry in rounds:
             digests += [work.newest_update for work in entry.work]
         digests = digests[-MAX_CURVE_UPDATES:]
-        query = select(MESSAGES.c.digest, MESSAGES.c[metric]).where(
+        query = select(MESSAGES.c.digest, MESSAGES.c.loss).where(
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
         stated = {digest: value for digest, value in self._engine.fetch(query) if value is not None}
@@ -88,7 +86,7 @@ class ProgressRepository(Repository):
         reports = []
         for account in job.terms.verifiers:
             for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account):
-                reports.append((account, ValidationLossMessage.model_validate_json(row.text)))
+                reports.append((account, ValidationLossMessage.model_validate_json(row.text, extra="ignore")))
         return find_agreed_points(reports, job.terms.threshold)
 
     def get_newest_generation(self, job_id: str, *, max_steps: int) -> tuple[str, GenerationMessage] | None:
@@ -120,14 +118,13 @@ class ProgressRepository(Repository):
             ]
             query = select(MESSAGES.c.text).where(MESSAGES.c.job == job_id, MESSAGES.c.position.in_(positions))
             texts = connection.scalars(query.order_by(MESSAGES.c.party, MESSAGES.c.position)).all()
-        # The votes of an older protocol version have further fields.
-        return [VoteMessage.model_validate_json(text, extra="ignore") for text in texts]
+        return _parse_votes(texts)
 
     def list_damage_votes(self, job: Job) -> list[VoteMessage]:
         """Return the votes that call a job damaged at its recorded steps."""
         conditions = (MESSAGES.c.cursor == job.recorded_steps, MESSAGES.c.text.contains(f'"{Cause.DAMAGED}"'))
         rows = self._list_messages(job.id, ["vote"], _MAX_VERDICTS, *conditions)
-        votes = [VoteMessage.model_validate_json(row.text, extra="ignore") for row in rows]
+        votes = _parse_votes(row.text for row in rows)
         return [vote for vote in votes if vote.failure is not None and vote.failure.cause is Cause.DAMAGED]
 
     def list_verdicts(self, job_id: str, sample: int) -> list[SettlementMessage]:
@@ -197,3 +194,11 @@ class ProgressRepository(Repository):
             .limit(limit)
         )
         return self._engine.fetch(query)
+
+
+def _parse_votes(texts: Iterable[str]) -> list[VoteMessage]:
+    votes = []
+    for text in texts:
+        with suppress(ValidationError):  # A vote of an earlier protocol version can name an unknown cause.
+            votes.append(VoteMessage.model_validate_json(text, extra="ignore"))
+    return votes

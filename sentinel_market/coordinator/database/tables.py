@@ -38,13 +38,12 @@ MESSAGES: Final = Table(
     Column("replica", BigInteger),
     Column("cursor", BigInteger),  # A worker's cursor, the steps of a checkpoint, or a settlement's sample.
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
-    Column("reward", BigInteger),  # The mean reward of a step, in millionths.
     Column("blob", String),  # The message keeps this blob from being deleted.
     Column("expires", Boolean, nullable=False),  # If true, the blob is freed once a record has ended its round.
     Column("signature", String, nullable=False),
     Column("text", Text, nullable=False),
     Index("messages_by_digest", "job", "digest", "signer", unique=True),
-    Index("messages_by_kind", "job", "kind", "cursor", "replica", "position", "loss", "reward"),
+    Index("messages_by_kind", "job", "kind", "cursor", "replica", "position", "loss"),
     Index("messages_by_topic", "job", "topic", "position"),
     Index("messages_by_blob", "job", "blob"),
     Index("messages_that_expire", "expires", "job"),

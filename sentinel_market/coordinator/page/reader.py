@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Sequence
-from typing import Final, Literal
+from typing import Final
 
 from fastapi import HTTPException
 
@@ -119,7 +119,6 @@ class ViewReader:
         ]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
-        metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
         cursors = {}
         if not job.terms.round_kind.merges_updates:
             # A cursor counts the batches before a step, so the last recorded step has `recorded_steps - 1`.
@@ -132,8 +131,7 @@ class ViewReader:
             late_pay=self._explain_late_pay(job),
             cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
-            metric=metric,
-            training_curve=self._read_training_curve(job, metric),
+            training_curve=self._read_training_curve(job),
             validation_curve=self._thin_validation_curve(validation),
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
@@ -211,12 +209,12 @@ class ViewReader:
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
 
-    def _read_training_curve(self, job: Job, metric: Literal["loss", "reward"]) -> list[tuple[int, float]]:
+    def _read_training_curve(self, job: Job) -> list[tuple[int, float]]:
         if job.terms.round_kind.merges_updates:
             sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
-            curve = self._database.progress.list_merged_curve(job.id, metric, sampled[::-1])
+            curve = self._database.progress.list_merged_curve(job.id, sampled[::-1])
         else:
-            curve = self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS)
+            curve = self._database.progress.list_training_curve(job.id, _MAX_POINTS)
         return [(steps, round(value) / PPM) for steps, value in curve]
 
     @staticmethod
@@ -224,7 +222,7 @@ class ViewReader:
         """Keep evenly spaced points, and always the last one."""
         stride = len(points) // _MAX_POINTS + 1
         thinned = points[:-1][::stride] + points[-1:]
-        return [(point.steps, point.value) for point in thinned if point.value is not None]
+        return [(point.steps, point.loss) for point in thinned if point.loss is not None]
 
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]

@@ -15,7 +15,7 @@ from cachetools import LRUCache, cached
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.page.reader import MAX_EVALUATIONS, ViewReader
-from sentinel_market.coordinator.page.views.job import list_terms, list_training_settings
+from sentinel_market.coordinator.page.views.job import describe_coverage, list_terms, list_training_settings
 from sentinel_market.coordinator.page.views.market import build_leaderboard
 from sentinel_market.coordinator.page.views.needs import NEEDS_NOTE, list_needs
 from sentinel_market.coordinator.page.views.run import (
@@ -169,7 +169,7 @@ class RunReader(ViewReader):
             job=newest.summary if newest else None,
             trained_steps=newest.first_step + newest.kept_steps if newest else 0,
             planned_steps=newest.first_step + newest.summary.steps if newest else pool.terms.steps,
-            loss=points[-1].value if points else None,
+            loss=points[-1].loss if points else None,
             num_workers=len(job.holders) if job else 0,
         )
 
@@ -224,7 +224,7 @@ class RunReader(ViewReader):
         training = []
         validation = []
         for job in jobs:
-            training.append(self._read_training_curve(job, "loss"))
+            training.append(self._read_training_curve(job))
             points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
             validation.append(self._thin_validation_curve(points))
         return join_curves(rows, training, validation)
@@ -253,6 +253,7 @@ class RunReader(ViewReader):
             architecture=describe_architecture(spec.model),
             steps=pool.terms.steps,
             step_tokens=spec.step_tokens,
+            validation_coverage=describe_coverage(spec),
             stages=pool.terms.stages,
             replicas=pool.terms.replicas,
             min_replicas=spec.min_replicas,

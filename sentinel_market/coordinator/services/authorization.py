@@ -2,7 +2,7 @@
 
 A verifier counts only while it is admitted. A worker that has left its slot keeps its rights until the round ends,
 because it still owes that round's steps. Afterwards it may read the feed, which says why it was dropped.
-A job's answering key and the organizer of its pool have the rights of its submitter.
+The organizer of a job's pool has the rights of its submitter.
 
 Each check runs first on cached chain state (`max_age=None`). Before it refuses, it runs again on fresh state
 (`max_age=FRESH`), because a claim, an admission or a hot key may be newer than the cache.
@@ -14,21 +14,17 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
-from cachetools import LRUCache
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.services.chain_cache import FRESH, ChainCache
 from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.network.transport.api import AccessToken
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import (
-    AnswerMessage,
     AuditMessage,
     FindingMessage,
     Message,
-    QuestionMessage,
     ReportMessage,
     RulingMessage,
     SettlementMessage,
@@ -44,7 +40,6 @@ T = TypeVar("T")
 MEMBERS: Final = frozenset({Role.SUBMITTER, Role.VERIFIER, Role.WORKER})
 MEMBERS_AND_JUDGES: Final = MEMBERS | {Role.JUDGE}
 ALL_ROLES: Final = frozenset(Role)
-_CACHED_JOBS: Final = 4096
 _MAX_FORMER_WORKERS: Final = 64
 """Besides the newest lease of each slot, `_find_lease` searches this many earlier leases."""
 _ACCOUNT_MAX_AGE_SECONDS: Final = 220
@@ -57,7 +52,6 @@ class Authorizer:
     def __init__(self, chain: ChainCache, database: Database) -> None:
         self._chain = chain
         self._database = database
-        self._answering_keys: LRUCache[str, str] = LRUCache(_CACHED_JOBS)
 
     async def require_party(self, job: Job, token: AccessToken, roles: Collection[Role]) -> tuple[Job, Party]:
         """Require one of these roles. Return the job, which may have been refreshed, and the sender's party."""
@@ -188,8 +182,6 @@ class Authorizer:
             return Party(Role.BACKER, account)
         if Role.JUDGE in roles and await self._is_verifier(token, max_age) and await self._is_reported(job):
             return Party(Role.JUDGE, account)
-        if key == await self._get_answering_key(job):
-            return Party(Role.SUBMITTER, job.submitter)
         if Role.READER not in roles:
             return None
         if await self._find_lease(job, key) is not None:  # A former worker may read why it was dropped.
@@ -203,11 +195,7 @@ class Authorizer:
     ) -> Party | None:
         """Return the signer as a party, or None if it does not have the role that this kind of message requires."""
         message = signed.message
-        if isinstance(message, AnswerMessage):
-            if signed.signer == await self._get_answering_key(job):
-                return Party(Role.SUBMITTER, job.submitter)
-            return None
-        if isinstance(message, WorkerMessage | QuestionMessage) and message.worker is not None:
+        if isinstance(message, WorkerMessage):
             lease = await self._get_lease(job, message.worker)
             is_author = lease is not None and lease.key == signed.signer
             return Party(Role.WORKER, signed.signer) if is_author else None
@@ -225,16 +213,6 @@ class Authorizer:
             if await self._is_verifier(AccessToken(signed.signer, account), max_age):
                 return Party(role, account)
         return None
-
-    async def _get_answering_key(self, job: Job) -> str:
-        """Return the address of the key that answers for a job's submitter, or "" if the job file names none."""
-        if job.id not in self._answering_keys:
-            file = await asyncio.to_thread(self._database.jobs.get_file, job.id)
-            if file is None:
-                return ""
-            spec = JobSpec.from_archive(file)
-            self._answering_keys[job.id] = spec.answering_key if spec else ""
-        return self._answering_keys[job.id]
 
     async def _is_verifier(self, token: AccessToken, max_age: float | None) -> bool:
         is_admitted = token.account in await self._chain.list_verifiers(max_age)

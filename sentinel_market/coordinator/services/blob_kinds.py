@@ -39,7 +39,7 @@ def is_microbatch(prefix: bytes) -> bool:
 
 def is_update(prefix: bytes) -> bool:
     """Return whether a blob's header describes a worker's update."""
-    names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
+    names = {name for name in _read_tensor_names(prefix) if not name.startswith("losses.")}
     return bool(names) and names <= _GRADIENT_TENSORS
 
 

@@ -6,7 +6,6 @@ The job's verifiers read everything, and each party reads its own uploads. Besid
   A swarm's merged updates are among them as soon as a record names their manifest;
 - a backer reads all that the submitter reads, which includes the tokenizer that the submitter has uploaded;
 - a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
-- in GRPO, the submitter reads the questions, and the workers read the answers;
 - admitted verifiers and the network's owner read the evidence of a report.
 
 All else is refused. The feed shows the digests of unpaid blobs, so knowing a digest must never be enough. A blob counts
@@ -51,9 +50,7 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     with coordinator.jobs.count_request(access):
         if role is Role.WORKER and await _is_stage_input(coordinator, access, digest):
             return
-        if role in (Role.WORKER, Role.SUBMITTER, Role.BACKER) and (
-            await _is_in_exchange(coordinator, access, digest) or await _is_released(coordinator, access, digest)
-        ):
+        if role in (Role.WORKER, Role.SUBMITTER, Role.BACKER) and await _is_released(coordinator, access, digest):
             return
         if await _is_evidence(coordinator, access.job.id, digest):
             await coordinator.authorizer.require_judge_or_owner(access.token)
@@ -77,16 +74,8 @@ async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: s
         return False
     leases = await coordinator.authorizer.list_workers(job)
     stages = {lease.id.slot % job.terms.stages for lease in leases if lease.key == access.party.address}
-    topics = await asyncio.to_thread(coordinator.database.messages.list_topics, job.id, digest, "tensor")
+    topics = await asyncio.to_thread(coordinator.database.messages.list_tensor_topics, job.id, digest)
     return any(topic_stage(topic) in stages for topic in topics)
-
-
-async def _is_in_exchange(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
-    """Return whether a blob is a question for this submitter, or an answer for this worker."""
-    if access.state.spec is None or not access.state.spec.answering_key:
-        return False
-    kind = "answer" if access.party.role is Role.WORKER else "question"
-    return bool(await asyncio.to_thread(coordinator.database.messages.list_topics, access.job.id, digest, kind))
 
 
 async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:

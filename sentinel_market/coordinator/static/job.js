@@ -1,4 +1,4 @@
-// A job: its loss or reward and its throughput, its verification, its workers, and its event log.
+// A job: its loss and its throughput, its verification, its workers, and its event log.
 
 import { overdueNotices, talliesCard } from "./audits.js";
 import { chart } from "./chart.js";
@@ -42,9 +42,9 @@ import { isSwarm, swarmCard } from "./swarm.js";
 
 const SHOWN_EVENTS = 8;
 
-// A reward can have any size, and so can a worker's claim.
+// A worker can claim a loss of any size.
 export const formatMetric = (value) =>
-  Math.abs(value) >= 0.01 && Math.abs(value) < 1000 ? value.toFixed(3) : formatFigure(value);
+  value >= 0.01 && value < 1000 ? value.toFixed(3) : formatFigure(value);
 
 export function renderJob([job], choices) {
   const { summary } = job;
@@ -101,22 +101,18 @@ function describeReplays({ replayed_steps: replayed, summary, grid }) {
 }
 
 export function curveFigure(job) {
-  const title = `Validation ${job.metric}`;
+  const title = "Validation loss";
   const curve = job.validation_curve;
   if (!curve.length) return [title, "–", "Not measured yet"];
   const [step, firstValue] = curve[0];
   const firstStep = formatCount(step);
   const detail = curve.length > 1 ? `From ${formatMetric(firstValue)} at step ${firstStep}` : `At step ${firstStep}`;
-  return [title, formatMetric(curve.at(-1)[1]), detail];
+  return [title, formatMetric(curve.at(-1)[1]), `${detail}, on ${job.validation_coverage}`];
 }
 
-function throughputFigure({ tokens_per_second: rate, metric }) {
+function throughputFigure({ tokens_per_second: rate }) {
   if (rate === null) return ["Throughput", "–", "Not measured yet"];
-  return [
-    "Throughput",
-    `${formatCompact(rate)} tokens/s`,
-    metric === "reward" ? "If completions have full length" : "Over the last rounds",
-  ];
+  return ["Throughput", `${formatCompact(rate)} tokens/s`, "Over the last rounds"];
 }
 
 export function timeFigure(job) {
@@ -129,16 +125,15 @@ export function timeFigure(job) {
 
 /** Return the chart of a job. A run marks the `restarts`, the points from which a successor has continued. */
 export function curveCard(job, restarts = []) {
-  const name = job.metric;
   if (!job.training_curve.length && !job.validation_curve.length)
-    return card(capitalize(name), {}, emptyState(`The ${name} curve appears with the first step.`));
+    return card("Loss", {}, emptyState("The loss curve appears with the first step."));
   const source = isSwarm(job)
-    ? `The training ${name} is the mean of the updates that a round has merged.`
-    : `Workers report the training ${name} before any audit.`;
+    ? "The training loss is the mean of the updates that a round has merged."
+    : "Workers report the training loss before any audit.";
   return card(
-    capitalize(name),
-    { hint: `${source} Verifiers measure the validation ${name}.` },
-    chart(`The training and validation ${name} by step`, {
+    "Loss",
+    { hint: `${source} Verifiers measure the validation loss on ${job.validation_coverage}.` },
+    chart("The training and validation loss by step", {
       formatValue: formatMetric,
       series: [
         { label: "Training", color: "accent", points: job.training_curve },

@@ -48,7 +48,7 @@ function introduction(market) {
     "div",
     { class: "introduction" },
     element("h1", {}, "Train LLMs on untrusted GPUs, with bit-exact audits."),
-    element("p", { class: "lead" }, "An open market for pretraining, SFT, DPO and GRPO, settled on chain."),
+    element("p", { class: "lead" }, "An open market for pretraining and fine-tuning, settled on chain."),
     element(
       "ul",
       { class: "points" },

@@ -36,7 +36,10 @@ function runCard(run) {
   const funding = `${run.pledged} of ${run.target}, from ${plural(run.num_backers, "backer")}`;
   const closing = run.state === "funding" && `Closes ${formatTime(run.closes_at)}`;
   const action = { funding: "Pledge", interrupted: "See the run", ended: "Get the model" }[run.state];
-  const loss = ["Validation loss", run.loss === null ? "–" : formatMetric(run.loss)];
+  const loss =
+    run.loss === null
+      ? ["Validation loss", "–"]
+      : ["Validation loss", formatMetric(run.loss), `On ${run.plan.validation_coverage}`];
   const model = element("p", { class: "note excerpt" }, capitalize(run.plan.architecture));
   const head = element("div", { class: "run-head" }, title, runBadge(run));
   return element(

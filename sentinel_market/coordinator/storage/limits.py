@@ -138,7 +138,7 @@ def compute_storage_limits(
     elif role is Role.VERIFIER:
         limit = _cap(plan.verifier + plan.takeover * num_takeovers, half, 1 + len(terms.verifiers))
     elif role is Role.SUBMITTER:
-        limit = _cap(plan.submitter + plan.lost_answers * num_takeovers, half, 1 + len(terms.verifiers))
+        limit = _cap(plan.submitter, half, 1 + len(terms.verifiers))
         if not is_accepted:
             limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes), limit.messages)
             unaccepted = UnacceptedLimits(

@@ -42,43 +42,17 @@ _TILE_GRID: Final = kernels.grid_factor(MAX_TOKENS)
 
 @dataclass(frozen=True)
 class CausalMask:
-    """The range of keys that each query sees, up to its own position. The Q queries are the last Q of the K tokens.
+    """The range of keys that each query sees, up to its own position. Each of the K tokens is a query and a key.
 
     Attributes:
         document_starts: The index of the first key of each key's document: int64, shape [B, K], on the CPU.
-        first_keys: The first key that each query sees: int64, shape [B, Q], on the CPU. Each row is non-decreasing.
-        selected: If given, a query sees only these of its keys: bool, shape [B, Q, K], on the device.
-        query_index: The position of a single query in a static KV cache, which need not be the last: int64, shape [1].
-            With it, all tensors are on the device.
+        first_keys: The first key that each query sees: int64, shape [B, K], on the CPU. Each row is non-decreasing.
+        selected: If given, a query sees only these of its keys: bool, shape [B, K, K], on the device.
     """
 
     document_starts: Tensor
     first_keys: Tensor
     selected: Tensor | None = None
-    query_index: Tensor | None = None
-
-    @property
-    def queries(self) -> Tensor | slice:
-        """An index that selects the Q queries from the K tokens."""
-        return slice(-self.first_keys.shape[1], None) if self.query_index is None else self.query_index
-
-
-class StoredCodes(NamedTuple):
-    """What attention needs besides the codes, if a KV cache has rounded its keys and values with `round_tokens`.
-
-    Attributes:
-        anchors: The first key of each query's document: fp32, shape [B, key heads, Q, D].
-        scales: The scales of the keys and of the values: fp32, shape [N, 2, K].
-    """
-
-    anchors: Tensor
-    scales: Tensor
-
-
-@kernel(lambda device: [(example(device, 1030, 72), example(device, 1030, 72).flip(0))])
-def round_tokens(key: Tensor, value: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return the codes [M, D] and scales [M, 1] of the keys, then of the values. Subtract the keys' anchors first."""
-    return *to_codes(key, -1), *to_token_codes(value)
 
 
 def attend(
@@ -90,35 +64,28 @@ def attend(
     scaling: float,
     softcap: float | None = None,
     sinks: Tensor | None = None,
-    stored: StoredCodes | None = None,
 ) -> Tensor:
-    """Return grouped-query attention: fp32, shape [B, Q, H, D]. Call it under `portable_arithmetic`.
+    """Return grouped-query attention: fp32, shape [B, K, H, D]. Call it under `portable_arithmetic`.
 
     Args:
-        query: fp32, shape [B, H, Q, D], with D up to `MAX_TERMS`.
+        query: fp32, shape [B, H, K, D], with D up to `MAX_TERMS`.
         key: fp32, shape [B, key heads, K, D].
         value: Like `key`.
         scaling: The factor of the scores.
         softcap: If given, a score s becomes `softcap * tanh(s / softcap)`.
         sinks: An extra logit for each head, which enters only the softmax's denominator: fp32, shape [H].
-        stored: If given, `key` and `value` are codes in fp16. The result has the same bits, but no gradient.
     """
     batch_size, num_heads, num_queries, width = query.shape
     assert width <= MAX_TERMS  # `stages.checks` refuses a model with wider heads.
     num_key_heads = key.shape[1]
-    query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
+    query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, K, group, D]
 
     # Some models add a large bias to all keys, which would use up most of their precision. Subtracting a document's
     # first key lowers all scores of a query by the same offset. Softmax ignores that offset, but a
     # soft cap and a sink do not, so they are corrected for it below.
-    if stored is None:
-        # `anchors` holds the first key of each key's document.
-        anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
-        key = key - anchors
-        anchors = anchors[:, :, mask.queries]
-        scales = None
-    else:
-        anchors, scales = stored
+    # `anchors` holds the first key of each token's document.
+    anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
+    key = key - anchors
     offsets = None
     if softcap is not None or sinks is not None:
         offsets = (query * anchors.unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
@@ -129,7 +96,7 @@ def attend(
             offsets = None
 
     query, key, value = (x.reshape(batch_size * num_key_heads, -1, width) for x in (query, key, value))
-    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap, scales)  # type: ignore[no-untyped-call]
+    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap)  # type: ignore[no-untyped-call]
     output = output.view(batch_size, num_key_heads, num_queries, -1).transpose(1, 2)
     return output.reshape(batch_size, num_queries, num_heads, width)
 
@@ -139,7 +106,7 @@ def _to_device(indices: Tensor, like: Tensor) -> Tensor:
 
 
 class _Tile(NamedTuple):
-    """The inputs of a tile with R queries and K keys. All are contiguous, except for views of a KV cache.
+    """The inputs of a tile with R queries and K keys. All are contiguous.
 
     Attributes:
         first_keys: The first key that each query sees: fp32, shape [N, R].
@@ -148,7 +115,6 @@ class _Tile(NamedTuple):
         selected: The tile of `CausalMask.selected`: bool, shape [N, R, K].
         offsets: A bias on each query's scores before the soft cap: shape [N, R].
         softcap: Shape [1].
-        scales: The tile of `StoredCodes.scales`, if `key` and `value` are codes.
     """
 
     query: Tensor
@@ -160,7 +126,6 @@ class _Tile(NamedTuple):
     selected: Tensor | None
     offsets: Tensor | None
     softcap: Tensor | None
-    scales: Tensor | None = None
 
 
 def _list_tiles(
@@ -171,33 +136,25 @@ def _list_tiles(
     *,
     mask: CausalMask,
     softcap: float | None,
-    scales: Tensor | None,
     max_rows: int,
 ) -> Iterator[tuple[slice, slice, _Tile]]:
     """Yield the queries and the keys of each tile that the mask does not hide, and its inputs."""
     num_heads, num_rows, _ = query.shape
-    num_keys = key.shape[1]
     device = query.device
-    batch_size, num_queries = mask.first_keys.shape
-    group_size = num_rows // num_queries
-    num_earlier_keys = num_keys - num_queries
+    batch_size, num_keys = mask.first_keys.shape
+    group_size = num_rows // num_keys
     tokens = torch.arange(num_rows, device=device) // group_size  # [R]
     sequences = torch.arange(num_heads, device=device).unsqueeze(1) // (num_heads // batch_size)  # [N, 1]
     first_keys = _to_device(mask.first_keys, query)[sequences, tokens].float()
     key_indices = torch.arange(num_keys, device=device).float()
-    last_keys = key_indices[mask.queries][tokens]
+    last_keys = key_indices[tokens]
     cap = None if softcap is None else constant(softcap, query)
 
-    # Reading a mask from a GPU would sync, so with such a mask no tile is skipped.
-    earliest_keys = mask.first_keys.amin(0).tolist() if mask.first_keys.is_cpu else [0]
+    earliest_keys = mask.first_keys.amin(0).tolist()
     for keys in split(num_keys, MAX_TOKENS):
-        if scales is None:
-            own_key, own_value = _cut(key, keys), _cut(value, keys)
-        else:
-            # Stored codes are read in place, because a copy would take longer than their product.
-            own_key, own_value = key[:, keys], value[:, keys]
+        own_key, own_value = _cut(key, keys), _cut(value, keys)
         # Only the queries from `start` to `stop` can see any of these keys.
-        start = max(0, keys.start - num_earlier_keys) * group_size
+        start = keys.start * group_size
         stop = bisect_left(earliest_keys, keys.stop) * group_size
         for part in split(stop - start, max_rows):
             rows = slice(start + part.start, start + part.stop)
@@ -211,7 +168,6 @@ def _list_tiles(
                 selected=None if mask.selected is None else mask.selected[sequences, tokens[rows], keys].contiguous(),
                 offsets=None if offsets is None else _cut(offsets, rows),
                 softcap=cap,
-                scales=None if scales is None else scales[..., keys].contiguous(),
             )
             yield rows, keys, tile
 
@@ -233,9 +189,8 @@ class _Attention(torch.autograd.Function):
         sinks: Tensor | None,
         mask: CausalMask,
         softcap: float | None,
-        scales: Tensor | None,
     ) -> Tensor:
-        options: dict[str, Any] = {"mask": mask, "softcap": softcap, "scales": scales}
+        options: dict[str, Any] = {"mask": mask, "softcap": softcap}
         with _disable_current_modes():
             # The numerators and the denominators of the softmax are relative to the largest scores so far.
             output = query.new_zeros(query.shape)
@@ -266,7 +221,7 @@ class _Attention(torch.autograd.Function):
                     if total is not None and part is not None:
                         total[:, tokens].add_(part)
             sink_gradient = None if sinks is None else -kernels.exp(sinks - maxima) * means
-        return *sums, sink_gradient, None, None, None
+        return *sums, sink_gradient, None, None
 
 
 def _or_zero(maxima: Tensor) -> Tensor:
@@ -276,11 +231,7 @@ def _or_zero(maxima: Tensor) -> Tensor:
 
 def _compute_scores(tile: _Tile) -> tuple[Tensor, Tensor | None]:
     """Return the scores [N, R, K], which are -Inf where a key is hidden, and the derivative of their cap."""
-    if tile.scales is None:
-        codes, scales = to_codes(tile.key.mT, -2)
-    else:
-        codes, scales = tile.key.mT, tile.scales[:, :1]
-    scores = multiply_codes(tile.query, codes, scales)
+    scores = multiply_codes(tile.query, *to_codes(tile.key.mT, -2))
     slopes = None
     if tile.softcap is not None and tile.offsets is not None:
         capped = kernels.tanh(scores.add_(tile.offsets.unsqueeze(-1)).div_(tile.softcap))
@@ -312,14 +263,8 @@ def _example_tiles(device: str | torch.device) -> list[_Tile]:
 
 
 def _forward_examples(device: str | torch.device) -> list[tuple[Any, ...]]:
-    """Return the arguments for `_example_tiles`, and for the plain and the capped tile with views of stored codes."""
-    tiles = _example_tiles(device)
-    plain, _, capped = tiles
-    key, key_scales, value, value_scales = round_tokens.function(plain.key, plain.value)
-    key, value = torch.stack([key, value], dim=1).half().unbind(1)
-    scales = torch.cat([key_scales.mT, value_scales.mT], dim=1)
-    tiles += [tile._replace(key=key, value=value, scales=scales) for tile in (plain, capped)]
-    return [(tile.first_keys * 2.0**-3, *tile) for tile in tiles]
+    """Return the arguments of `_attend_tile` for `_example_tiles`. The first has arbitrary numbers."""
+    return [(tile.first_keys * 2.0**-3, *tile) for tile in _example_tiles(device)]
 
 
 @kernel(_forward_examples)
@@ -335,10 +280,7 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
     own_maxima = scores.amax(-1)
     weights = kernels.exp(scores.sub_(_or_zero(own_maxima).unsqueeze(-1)))
     totals = (weights * _PROBABILITY_STEPS).round_().sum(-1) * (1 / _PROBABILITY_STEPS)
-    if tile.scales is None:
-        output = multiply_tokens.function(weights, tile.value)
-    else:
-        output = multiply_codes(weights * tile.scales[:, 1:], tile.value, None)
+    output = multiply_tokens.function(weights, tile.value)
     # A hidden tile must give what a skipped one gives, even if its values are not finite.
     output.masked_fill_((own_maxima == -math.inf).unsqueeze(-1), 0)
 

@@ -6,10 +6,6 @@ from typing import Final
 
 MAX_LOGITS: Final = 1 << 25
 """The most logits that are in memory at once. A long sequence's logits would be larger than a small model."""
-FORCED_DRAWS: Final = 64
-"""A teacher-forced pass draws this many tokens at a time, which bounds the memory of their logits."""
-SPAN_TOKENS: Final = 256
-"""A GPU decodes this many tokens with fixed shapes. A longer span reads more empty slots, but captures fewer graphs."""
 
 HOST_VECTOR_CHUNK: Final = 1 << 18
 """The elements of a flat vector that one CPU core handles at a time, in its cache. Audit keys depend on it."""

@@ -18,7 +18,6 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -89,53 +88,20 @@ class _SavedSettings:
         sys.modules.update(self._modules)
 
 
-_saved_settings: ContextVar[_SavedSettings | None] = ContextVar("saved_settings", default=None)
-"""The caller's settings, while those of a compute class replace them."""
-
-
-def _enter_class(threads: int) -> None:
-    _saved_settings.set(_SavedSettings())
-    apply_settings(threads)
-    torch.set_grad_enabled(True)
-    torch.set_default_dtype(torch.float32)
-
-
-def _leave_class() -> None:
-    saved = _saved_settings.get()
-    if saved is not None:
-        saved.restore()
-    _saved_settings.set(None)
-
-
 @contextmanager
 def class_settings(threads: int) -> Iterator[None]:
     """Use `apply_settings` only in a block, because the caller's own code may need nondeterministic operators."""
     own_threads = torch.get_num_threads()
-    enclosing = _saved_settings.get()
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Deterministic mode on CUDA requires this.
-    _enter_class(threads)
+    saved = _SavedSettings()
+    apply_settings(threads)
+    torch.set_grad_enabled(True)
+    torch.set_default_dtype(torch.float32)
     try:
         yield
     finally:
-        _leave_class()
-        _saved_settings.set(enclosing)
+        saved.restore()
         torch.set_num_threads(own_threads)
-
-
-@contextmanager
-def caller_settings() -> Iterator[None]:
-    """Suspend `class_settings` for the user's code, such as a reward. The step gets its settings back afterwards."""
-    if _saved_settings.get() is None:
-        yield
-        return
-    threads = torch.get_num_threads()
-    _leave_class()
-    try:
-        yield
-    finally:
-        if torch.get_num_threads() != threads:
-            restart_threads()
-        _enter_class(threads)
 
 
 def identify_class(device: str, *, tensor_parallel: int = 1) -> ComputeClass:

@@ -158,16 +158,8 @@ def _index_copy(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
     return x.index_copy(dim, index, source)
 
 
-def _index_put(x: Tensor, indices: Sequence[Tensor | None], source: Tensor, accumulate: bool = False) -> Tensor:
-    """Run `index_put`, as Qwen4's cache does. Repeated indices are refused, because a GPU would keep either value."""
-    places = torch.ops.aten.index(torch.arange(x.numel(), device=x.device).view(x.shape), indices)
-    _require(not accumulate and torch.unique(places).numel() == places.numel(), "index_put with a repeated index")
-    result: Tensor = torch.ops.aten.index_put(x, indices, source)
-    return result
-
-
 def _scatter(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
-    """Run `scatter`, as the backward pass of `topk` does. Repeated indices are refused, as in `_index_put`."""
+    """Run `scatter` for the backward pass of `topk`. Repeated indices are refused: a GPU would keep either value."""
     are_distinct = bool(index.sort(dim).values.diff(dim=dim).all())
     _require(are_distinct, "scatter.src with a repeated index")
     return x.scatter(dim, index, source)
@@ -231,7 +223,6 @@ _RULES: Final[dict[str, Callable[..., Any]]] = {
     "mean": kernels.mean,
     "index_add": _index_add,
     "index_copy": _index_copy,
-    "index_put": _index_put,
     "scatter.src": _scatter,
     "scatter_add": _scatter_add,
     "embedding_dense_backward": _embedding_backward,

@@ -64,10 +64,10 @@ def to_token_codes(x: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def integer_matmul(a: Tensor, b: Tensor) -> Tensor:
-    """Return [B, M, K] @ [B, K, N] for codes, of which `b` may be fp16. It is exact, but for the sign of a zero."""
+    """Return [B, M, K] @ [B, K, N] for codes in fp32. It is exact, but for the sign of a zero."""
     if get_implementation().tensor_cores and a.is_cuda:
         return torch.bmm(a.half(), b.half(), out_dtype=torch.float32)
-    return torch.bmm(a, b.float())
+    return torch.bmm(a, b)
 
 
 def multiply_codes(a: Tensor, b_codes: Tensor, b_scales: Tensor | None) -> Tensor:
@@ -131,17 +131,6 @@ def _multiply_frozen(a: Tensor, matrix: Tensor, center: Tensor, scales: Tensor) 
     return multiply_codes(a.unsqueeze(0), codes.unsqueeze(0), scales).squeeze(0)
 
 
-def _stored_operands(device: str | torch.device) -> list[tuple[Any, ...]]:
-    codes, scales = to_codes(example(device, 1030, 1100), -1)
-    return [(example(device, 1040, 1100), codes.half(), scales.flatten())]
-
-
-@kernel(_stored_operands)
-def _multiply_stored(a: Tensor, codes: Tensor, scales: Tensor) -> Tensor:
-    """Return the product of [M, K] with the transpose of a matrix that has fp16 codes [N, K] and scales [N]."""
-    return multiply_codes(a.unsqueeze(0), codes.mT.unsqueeze(0), scales).squeeze(0)
-
-
 def matmul(a: Tensor, b: Tensor) -> Tensor:
     """Return [M, K] @ [K, N], or [B, M, K] @ [B, K, N], in fp32."""
     if a.ndim == 2:
@@ -167,7 +156,6 @@ def matmul_stored(
     num_columns: int,
     known_scales: dict[tuple[int, int], Tensor],
     chunk_size: int,
-    known_codes: dict[tuple[int, int], Tensor] | None = None,
 ) -> Tensor:
     """Return [M, K] @ ([K, N] - center) for a matrix that is decoded a block at a time. It rounds like `matmul`.
 
@@ -177,7 +165,6 @@ def matmul_stored(
         known_scales: A cache of the matrix's scales, which the first call fills. Reuse it only with the same
             matrix, `center` and `chunk_size`.
         chunk_size: The columns of a block. It changes no bit.
-        known_codes: Such a cache for the matrix's codes, of 2 bytes each. With None, each call rounds the matrix.
     """
     num_rows = len(a)
     if num_rows == 1:
@@ -187,15 +174,11 @@ def matmul_stored(
     def multiply_block(terms: slice, columns: slice) -> Tensor:
         key = (terms.start, columns.start)
         inputs = a[:, terms].contiguous()
-        if known_codes is None or key not in known_codes:
-            block = _dense(decode(terms, columns))
-            own_center = a.new_zeros(block.shape[1]) if center is None else center[columns]
-            if key not in known_scales:
-                known_scales[key] = find_scales(block - own_center, 0).squeeze(0)
-            if known_codes is None:
-                return _multiply_frozen(inputs, block, own_center, known_scales[key])
-            known_codes[key] = (block - own_center).div_(known_scales[key]).round_().half().mT.contiguous()
-        return _multiply_stored(inputs, known_codes[key], known_scales[key])
+        block = _dense(decode(terms, columns))
+        own_center = a.new_zeros(block.shape[1]) if center is None else center[columns]
+        if key not in known_scales:
+            known_scales[key] = find_scales(block - own_center, 0).squeeze(0)
+        return _multiply_frozen(inputs, block, own_center, known_scales[key])
 
     def multiply_chunk(columns: slice) -> Tensor:
         return _add_in_order(multiply_block(terms, columns) for terms in split(a.shape[1], MAX_TERMS))

@@ -10,7 +10,8 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import tomllib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -41,7 +42,6 @@ dataset_name = "data"
 dataset_text_field = "map, with a value such as 'text=COLUMN'"
 device_map = "device"
 dtype = "precision"
-environment = "environment_factory"
 eval_dataset = "validation in training, and data in an evaluation"
 eval_interval = "eval_steps"
 eval_iters = "eval_sequences, which counts sequences and not batches"
@@ -76,12 +76,9 @@ model_name_or_path = "the first argument, which names the model"
 model_revision = "revision"
 n_epochs = "epochs"
 num_epochs = "epochs"
-num_generations = "group_size"
 num_stages = "stages"
 num_steps = "steps"
 num_train_epochs = "epochs"
-objective_arg = "beta"
-objective_args = "beta"
 optim = "optimizer"
 optimizers = "optimizer and schedule, which take names"
 out_dir = "out"
@@ -97,8 +94,6 @@ quantization_config = "quantization"
 r = "lora_rank"
 rank = "lora_rank"
 resume_from_checkpoint = "the same out again, sentinel_market.resume or `sentinel job continue`"
-reward_funcs = "rewards"
-reward_weights = "rewards, with pairs of a function and its weight"
 run_name = "name"
 save_strategy = "save_steps"
 sequence_len = "seq_len"
@@ -117,15 +112,23 @@ warmup_ratio = "warmup_steps"
 """)
 """What to use in place of a name that users know from TRL, `transformers`, `peft`, Axolotl, nanoGPT or a flag."""
 
+REMOVED: Final = frozenset(
+    """
+    answer_from beta environment environment_factory group_size loss_type mask_truncated_completions
+    max_tool_calling_iterations num_generations objective objective_arg objective_args open_tools reply_seconds reward
+    reward_funcs reward_weights rewards row scale_rewards temperature tool tools wave_size
+    """.split()  # noqa: SIM905 (a list would take 26 lines)
+)
+"""The options of GRPO, agents and DPO, as release 0.29 or TRL names them. See `describe_removed`."""
+
 # The sections of `--help` and of the reference page.
 COMMON: Final = "Common options"
 DATA: Final = "Data"
 MODEL: Final = "Model and LoRA"
 OPTIMIZER: Final = "Optimizer"
-GRPO: Final = "GRPO"
 EVALUATION: Final = "Evaluation"
 COMPUTE: Final = "Device and parallelism"
-GROUPS: Final = (COMMON, DATA, MODEL, OPTIMIZER, GRPO, EVALUATION, COMPUTE)
+GROUPS: Final = (COMMON, DATA, MODEL, OPTIMIZER, EVALUATION, COMPUTE)
 
 Inheritance = Literal["fixed", "resolved", "given", "never"]
 """How a continued run inherits an option from the earlier run.
@@ -145,6 +148,42 @@ _NOUNS: Final = {
     "boolean": "true or false",
     "array": "a list of strings",
 }
+
+
+class OptionsError(ConfigError):
+    """Some options are wrong. `problems` has one sentence for each mistake."""
+
+    def __init__(self, problems: Sequence[str]) -> None:
+        self.problems = list(problems)
+        super().__init__(format_problems(problems))
+
+
+class Problems:
+    """Collects the errors of several checks, so that the user learns of all mistakes at once."""
+
+    def __init__(self) -> None:
+        self.sentences: list[str] = []
+
+    @contextmanager
+    def collect(self, prefix: str = "") -> Iterator[None]:
+        """Keep the sentences of a ConfigError that the block raises, and go on after the block."""
+        try:
+            yield
+        except ConfigError as error:
+            sentences = error.problems if isinstance(error, OptionsError) else [str(error)]
+            self.sentences += [prefix + sentence for sentence in sentences]
+
+    def raise_if_any(self) -> None:
+        """Raise OptionsError if a check has failed."""
+        if self.sentences:
+            raise OptionsError(self.sentences)
+
+
+def format_problems(problems: Sequence[str]) -> str:
+    """Return a single problem as it is, and several as a list with one line each."""
+    if len(problems) == 1:
+        return problems[0]
+    return "several problems:\n" + "\n".join(f"  - {problem}" for problem in problems)
 
 
 def option(
@@ -241,43 +280,75 @@ def _collect_options(options_class: type) -> Mapping[str, Option]:
     return {item.name: item for item in options}
 
 
-def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of some options in their normal form. Raises ConfigError for a wrong name or value."""
+def validate_values(
+    options_class: type, values: Mapping[str, Any], names: Collection[str] | None = None
+) -> dict[str, Any]:
+    """Return the values of some options in their normal form.
+
+    Args:
+        names: The options that may be given. By default these are all options of the class.
+
+    Raises:
+        OptionsError: Some names or values are wrong. The message names all of them.
+    """
     options = get_options(options_class)
-    require_names(values, options)
-    return {name: options[name].validate(value) for name, value in values.items()}
-
-
-def require_names(names: Iterable[str], known: Collection[str]) -> None:
-    """Raise ConfigError for an unknown option. The message suggests an entry of `SYNONYMS`, or a similar name."""
-    for name in names:
+    known = options.keys() if names is None else names
+    problems = Problems()
+    valid = {}
+    removed = []
+    for name, value in values.items():
         if name in known:
-            continue
-        synonym = SYNONYMS.get(name.replace("-", "_"))
-        if synonym:
-            raise ConfigError(f"there is no option {name}; use {synonym}")
-        shown = escape_controls(name[:80])
-        similar = difflib.get_close_matches(name, known, cutoff=0.85)
-        if similar:
-            raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
-        raise ConfigError(f"{shown} is not an option of this run; remove it, or see the help")
+            with problems.collect():
+                valid[name] = options[name].validate(value)
+        elif name.replace("-", "_") in REMOVED:
+            removed.append(name)
+        else:
+            problems.sentences.append(_describe_unknown(name, known))
+    if removed:
+        problems.sentences.append(describe_removed(removed))
+    problems.raise_if_any()
+    return valid
+
+
+def describe_removed(names: Sequence[str]) -> str:
+    """Return one sentence about some options of `REMOVED`, which are spelled as the user has given them."""
+    pronoun = "it" if len(names) == 1 else "them"
+    return (
+        f"{', '.join(names)} went with GRPO and DPO after release 0.29; remove {pronoun} for SFT or pretraining, "
+        "or use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
+    )
+
+
+def _describe_unknown(name: str, known: Collection[str]) -> str:
+    """Return a sentence that suggests an entry of `SYNONYMS`, or a similar name."""
+    synonym = SYNONYMS.get(name.replace("-", "_"))
+    if synonym:
+        return f"there is no option {name}; use {synonym}"
+    shown = escape_controls(name[:80])
+    similar = difflib.get_close_matches(name, known, cutoff=0.85)
+    if similar:
+        return f"there is no option {shown}; did you mean {similar[0]}?"
+    return f"{shown} is not an option of this run; remove it, or see the help"
 
 
 def read_config(path: Path, options_class: type) -> dict[str, Any]:
     """Read the values of some options from the top-level keys of a TOML file.
 
     Raises:
-        ConfigError: The file cannot be read, or has an unknown key or a wrong value.
+        ConfigError: The file cannot be read, or has unknown keys or wrong values. The message names all of them.
     """
-    values = _read_toml(path)
-    for name, value in values.items():
-        if isinstance(value, dict) and name not in get_options(options_class):
+    problems = Problems()
+    values = {}
+    for name, value in _read_toml(path).items():
+        if isinstance(value, dict) and name not in {*get_options(options_class), *SYNONYMS, *REMOVED}:
             table = escape_controls(name[:80])
-            raise ConfigError(f"{path} has the table [{table}]; write all options at the top, without tables")
-    try:
-        return validate_values(options_class, values)
-    except ConfigError as error:
-        raise ConfigError(f"in {path}, {error}") from None
+            problems.sentences.append(f"{path} has the table [{table}]; write all options at the top, without tables")
+        else:
+            values[name] = value
+    with problems.collect(prefix=f"in {path}, "):
+        values = validate_values(options_class, values)
+    problems.raise_if_any()
+    return values
 
 
 def _read_toml(path: Path) -> dict[str, Any]:

@@ -15,20 +15,10 @@ from functools import cache, lru_cache
 from typing import Annotated, Any, Final, Literal
 
 from blake3 import blake3
-from pydantic import BeforeValidator, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError, with_config
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.engine.config.boundaries import ActivationBits
-from sentinel_market.engine.config.environment import Environment
-from sentinel_market.engine.config.fields import COMMON, EVALUATION, GRPO, OPTIMIZER, option
-from sentinel_market.engine.config.objectives import (
-    DEFAULT_OBJECTIVE,
-    OBJECTIVES,
-    ObjectiveName,
-    check_beta,
-    resolve_beta,
-)
-from sentinel_market.engine.config.rewards import MAX_REWARDS, Reward
-from sentinel_market.engine.config.tool_format import ToolFormat
+from sentinel_market.engine.config.fields import EVALUATION, OPTIMIZER, option
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.text import escape_controls
 
@@ -60,14 +50,11 @@ Quantization = Literal["none", "nf4", "mxfp4"]
 TensorPrefix = Literal["", "model.language_model.", "language_model.model."] | None
 ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
-MAX_SAMPLED_TOKENS: Final = 1 << 20
-"""The most tokens that one step may sample. It bounds the size of a step's completions and questions."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
 """The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
 GradientBits = Literal[1, 2, 4, 8, 32]
 Method = Literal["lora", "full"]
 Optimizer = Literal["adamw", "muon"]
-RewardScale = Literal["group", "batch", "none"]
 Schedule = Literal["cosine", "linear", "constant", "wsd"]
 
 # The options share these ranges with the spec.
@@ -87,9 +74,6 @@ WarmupSteps = Annotated[int, Field(ge=0, le=MAX_STEPS)]
 BatchSize = Annotated[int, Field(ge=1, le=MAX_BATCH_SIZE)]
 LearningRate = Annotated[float, Field(ge=1e-9, le=10)]
 MinLearningRate = Annotated[float, Field(ge=0, le=10)]
-GroupSize = Annotated[int, Field(ge=2, le=256)]
-Temperature = Annotated[float, Field(ge=0.05, le=5)]
-MaxTokens = Annotated[int, Field(ge=1, le=8192)]
 Stages = Annotated[int, Field(ge=1, le=128)]
 Replicas = Annotated[int, Field(ge=1, le=256)]
 NumLocalSteps = Annotated[int, Field(ge=1, le=10_000)]
@@ -218,18 +202,19 @@ class DataSection:
         mean_length: The mean length of the sequences that the steps read, as `estimates.lengths` measures it. With 0,
             every sequence counts as full.
         validation_length: The same for the evaluations.
+        mean_tokens: The mean number of tokens in a training sequence without its padding, or 0 if it is unknown. It is
+            only logged.
         shards: The number of shards with further training rows. The file begins with their digests.
         shard_bytes: The size of the largest shard. Storage and downloads are planned with it, so none may exceed it.
-        reward_digest: In GRPO, the digest of `Corpus.reward_data`, which only the user has.
     """
 
     digest: Digest
     size: Annotated[int, Field(ge=1, le=2**36)]
     mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
     validation_length: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
+    mean_tokens: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
     shards: Annotated[int, Field(ge=0, le=MAX_SHARDS, exclude_if=operator.not_)] = 0
     shard_bytes: Annotated[int, Field(ge=0, le=2**20, exclude_if=operator.not_)] = 0
-    reward_digest: Annotated[Digest | Literal[""], Field(exclude_if=operator.not_)] = ""
 
 
 def loss_check_rows(seq_len: int) -> int:
@@ -244,89 +229,12 @@ def shard_rows(seq_len: int) -> int:
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
-class SamplingSection:
-    """How a step of GRPO samples and grades its completions.
-
-    Attributes:
-        group_size: The completions of each prompt.
-        wave_size: The most completions that are sampled together. A step samples its batch in consecutive *waves*,
-            so only one wave's KV cache must fit the memory. Like the microbatch size, it can change the rounding.
-        stores_codes: Whether the portable class keeps the rounded base model while it samples. That is faster, takes
-            2 bytes for each weight, and changes no bit.
-        max_tokens: The most tokens of a completion, with its stop token.
-        stop_tokens: The ids of the tokens that end a completion.
-        rewards: The reward of a completion is the weighted sum of their scores.
-        environment: The names of the code that replies to the turns, or None if a completion is a single turn.
-        max_tool_calling_iterations: The most turns of an episode whose calls are answered. With None, only
-            `max_tokens` limits them.
-        tool_format: How calls and replies are written, if the prompts show tools.
-    """
-
-    group_size: GroupSize = 8
-    wave_size: BatchSize = 64
-    stores_codes: Annotated[bool, Field(exclude_if=operator.truth)] = True
-    temperature: Temperature = 1.0
-    max_tokens: MaxTokens
-    stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
-    rewards: Annotated[tuple[Reward, ...], Field(min_length=1, max_length=MAX_REWARDS)]
-    environment: Annotated[Environment | None, Field(exclude_if=operator.not_)] = None
-    max_tool_calling_iterations: Annotated[int | None, Field(ge=1, le=131_072, exclude_if=operator.not_)] = None
-    tool_format: ToolFormat | None = None
-
-    @property
-    def max_turns(self) -> int:
-        """The most turns of the model in an episode."""
-        if self.environment is None:
-            return 1
-        return 1 + (self.max_tool_calling_iterations or self.max_tokens)
-
-    @property
-    def max_wave_positions(self) -> int:
-        """The most positions that a wave samples in all turns. Each turn takes as many as its longest row.
-
-        This bounds the time of a step. Generation outside a run has no `rewards`, and needs no such bound.
-        """
-        if not self.rewards:
-            return self.max_tokens * self.max_turns
-        return self.max_tokens * min(2, self.max_turns)
-
-    @property
-    def has_code(self) -> bool:
-        """Whether there is an environment, or a reward is a Python function."""
-        return self.environment is not None or any(reward.is_python for reward in self.rewards)
-
-
-@with_config(STRICT)
-@dataclass(frozen=True, kw_only=True, slots=True)
 class Hyperparameters:
     """The options that training reads as they are given. `TrainOptions` and `TrainingSection` both inherit them.
 
-    A field that is added here has a flag, and reaches the loss and the optimizer as an attribute of their `config`.
+    A field that is added here has a flag, and reaches a step as an attribute of its `config`.
     """
 
-    objective: ObjectiveName = option(
-        DEFAULT_OBJECTIVE,
-        "; ".join(f"{name} {objective.purpose}" for name, objective in OBJECTIVES.items()) + ".",
-        group=COMMON,
-        inherit="fixed",
-    )
-    beta: float | None = option(
-        None,
-        "In DPO and GRPO, a higher beta keeps the model closer to the starting model. Default: 0.1 in DPO, 0 in GRPO.",
-        group=OPTIMIZER,
-    )
-    loss_type: Annotated[Literal["dapo", "grpo", "dr_grpo"], Field(exclude_if=lambda name: name == "dapo")] = option(
-        "dapo",
-        "Average the loss over all sampled tokens (dapo), within each completion first (grpo), or as if each "
-        "completion had --max-tokens (dr_grpo).",
-        group=GRPO,
-    )
-    scale_rewards: Annotated[RewardScale, Field(exclude_if=lambda name: name == "group")] = option(
-        "group", "Divide advantages by the rewards' standard deviation in this scope. Dr. GRPO uses none.", group=GRPO
-    )
-    mask_truncated_completions: Annotated[bool, Field(exclude_if=operator.not_)] = option(
-        False, "Leave completions without a stop token out of the loss, as DAPO does.", group=GRPO
-    )
     schedule: Annotated[Schedule, Field(exclude_if=lambda name: name == "cosine")] = option(
         "cosine",
         "Learning rate schedule after the warmup. wsd (warmup-stable-decay) holds the peak, and then decays linearly.",
@@ -352,28 +260,6 @@ class Hyperparameters:
         0, "Steps between the checkpoints that are kept as OUT/checkpoint-STEP. With 0, none is kept.", group=EVALUATION
     )
 
-    @property
-    def uses_reference_model(self) -> bool:
-        """Whether each step also runs the frozen model from which training started."""
-        beta = resolve_beta(self.objective, self.beta)
-        return OBJECTIVES[self.objective].uses_reference_model and beta != 0
-
-
-def _read_beta(table: object) -> object:
-    if not isinstance(table, dict) or table.keys() - {"beta"}:
-        raise ValueError("it must be a table with no other key than beta")
-    return table.get("beta")
-
-
-def _write_beta(beta: float | None) -> dict[str, float]:
-    return {} if beta is None else {"beta": beta}
-
-
-_StoredBeta = Annotated[
-    float | None, Field(alias="objective_args"), BeforeValidator(_read_beta), PlainSerializer(_write_beta)
-]
-"""JSON holds beta as `"objective_args": {"beta": 0.1}`. The digests of published jobs and results cover these bytes."""
-
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -385,18 +271,16 @@ class TrainingSection(Hyperparameters):
         local_steps: The most steps in one update of a replica. With 1 an update is a gradient, and otherwise a change
             of the weights. See `engine.steps.merge`.
         optimizer: Only local steps can use Muon. See `engine.optim.inner_optimizer`.
-        batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
+        batch_size: Sequences in one step of one replica.
         microbatch_size: The most sequences in one forward pass.
         bits: Bits for each element of the quantized gradient. With 32 it is not quantized. 1 needs local steps.
         activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
             None they are sent in `precision`.
-        sampling: The settings of GRPO, or None if the objective does not sample.
         min_learning_rate: The decay ends here.
         eval_steps: The validation loss is measured at the first checkpoint after each multiple of this many steps.
         eval_sequences: The most validation sequences on which it is measured. With 0 it is never measured.
     """
 
-    beta: _StoredBeta = None
     steps: Steps
     local_steps: Annotated[NumLocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1
     optimizer: Annotated[Optimizer, Field(exclude_if=lambda name: name == "adamw")] = "adamw"
@@ -404,7 +288,6 @@ class TrainingSection(Hyperparameters):
     microbatch_size: BatchSize = 8
     bits: GradientBits = 8
     activation_bits: ActivationBits | None = None
-    sampling: SamplingSection | None = None
     precision: Precision = "fp32"
     learning_rate: LearningRate
     min_learning_rate: MinLearningRate = 0.0
@@ -412,52 +295,20 @@ class TrainingSection(Hyperparameters):
     eval_steps: Steps = 10
     eval_sequences: Annotated[int, Field(ge=0, le=MAX_BATCH_SIZE)] = 64
 
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "beta", resolve_beta(self.objective, self.beta))
-
     @property
     def has_local_steps(self) -> bool:
         """Whether an update is the change of the weights over several steps. Otherwise it is one step's gradient."""
         return self.local_steps > 1
 
     @property
-    def rows_per_step(self) -> int:
-        """The rows of the data that one step of one replica reads: sequences, or prompts."""
-        return self.batch_size // (1 if self.sampling is None else self.sampling.group_size)
-
-    @property
     def num_microbatches(self) -> int:
-        """The microbatches in a step that does not sample."""
+        """The microbatches in a step."""
         return math.ceil(self.batch_size / self.microbatch_size)
 
     @property
     def merged_bits(self) -> GradientBits:
         """The bit width of a swarm's merged update."""
         return merged_bits(self.bits)
-
-    @property
-    def main_metric(self) -> Literal["loss", "reward"]:
-        """The name of the metric that shows a run's progress, and ranks its checkpoints."""
-        return "loss" if self.sampling is None else "reward"
-
-    def perplexity(self, loss: float | None) -> float | None:
-        """Return the perplexity of a loss, or None unless it is a cross entropy. A cap keeps it finite in fp32."""
-        if loss is None or self.objective != "sft":
-            return None
-        return math.exp(min(loss, 88))
-
-    def published_bytes(self, seq_len: int) -> int:
-        """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
-        if OBJECTIVES[self.objective].uses_pairs:
-            return 4 * 3  # A pair has a loss and two rewards.
-        if self.sampling is None:
-            return 4 * seq_len
-        # Each token has an id and a probability, and each reward has a score. All have 4 bytes.
-        return 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
-
-    def describe_objective(self) -> str:
-        """Return the objective with its hyperparameters, such as "DPO with beta 0.1"."""
-        return OBJECTIVES[self.objective].label.format(beta=self.beta)
 
 
 @with_config(STRICT)
@@ -576,15 +427,13 @@ class TrainSpec:
 
     @property
     def step_size(self) -> int:
-        """The sequences or completions of a step, on all devices together."""
+        """The sequences of a step, on all devices together."""
         return self.training.batch_size * self.parallelism.devices
 
     @property
     def step_tokens(self) -> int:
-        """The tokens of a step, from `DataSection.mean_length`. A sampled completion counts with its maximum length."""
-        training = self.training
-        completion_length = training.sampling.max_tokens if training.sampling else 0
-        return self.step_size * ((self.data.mean_length or self.model.seq_len) + completion_length)
+        """The mean number of tokens in a step, without padding. Plans, logs and cards all count with it."""
+        return self.step_size * (self.data.mean_tokens or self.data.mean_length or self.model.seq_len)
 
     @property
     def num_saves(self) -> int:
@@ -670,7 +519,7 @@ class TrainSpec:
     def find_contradictions(self) -> list[str]:
         """Return a sentence for each problem that the limits of the single fields do not catch."""
         training = self.training
-        problems = check_beta(training.objective, training.beta)
+        problems = []
         if self.parallelism.stages > self.model.num_layers:
             problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
         if self.is_swarm and self.parallelism.devices > 1:
@@ -680,21 +529,11 @@ class TrainSpec:
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         if training.optimizer == "muon" and not training.has_local_steps:
-            problems.append("optimizer is muon; that needs the objective sft, --stages 1 and --local-steps 2 or more")
+            problems.append("optimizer is muon; that needs --stages 1 and --local-steps 2 or more")
         # Signs can make a gradient 16 times as long, so no validity rule could hold it to its clipping bound.
         if training.bits == 1 and not training.has_local_steps:
-            problems.append("bits is 1; that needs the objective sft, --stages 1 and --local-steps 2 or more")
-        problems += self._sampling_contradictions() + self._local_steps_contradictions()
-        if self.data.shards and (OBJECTIVES[training.objective].uses_pairs or training.sampling):
-            problems.append(f"the data has {self.data.shards} shards; {training.objective} cannot read any")
-        if OBJECTIVES[training.objective].needs_whole_model:
-            objective = f"the objective {training.objective}"
-            if not self.model.is_lora:
-                problems.append(
-                    f"{objective} trains only adapters of a pretrained model; name one, and use --method lora"
-                )
-            if self.parallelism.stages > 1:
-                problems.append(f"stages is {self.parallelism.stages}; {objective} needs --stages 1")
+            problems.append("bits is 1; that needs --stages 1 and --local-steps 2 or more")
+        problems += self._local_steps_contradictions()
         if self.compute_class.needs_fp32 and training.precision == "bf16":
             problems.append(f"the compute class {self.compute_class} has no bf16; use --precision fp32")
         if self.compute_class.tensor_parallel > 1 and not self.model.is_lora:
@@ -711,38 +550,10 @@ class TrainSpec:
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {
             "--stages 1": self.parallelism.stages == 1,
-            f"the objective sft, and not {training.objective}": training.objective == "sft",
             "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,
             f"a smaller --batch-size, since this one allows {most}": local_steps <= most,
         }
         return [f"local_steps is {local_steps}; that needs {need}" for need, is_met in needs.items() if not is_met]
-
-    def _sampling_contradictions(self) -> list[str]:
-        model = self.model
-        training = self.training
-        sampling = training.sampling
-        objective = f"the objective {training.objective}"
-        if not OBJECTIVES[training.objective].uses_sampling:
-            return [] if sampling is None else [f"{objective} samples no completions; use --objective grpo"]
-        if sampling is None:
-            return [f"{objective} needs rewards and settings for sampling"]
-        problems = []
-        if training.batch_size % sampling.group_size:
-            problems.append(
-                f"batch_size is {training.batch_size}; it must be a multiple of the group size {sampling.group_size}"
-            )
-        if training.batch_size * sampling.max_tokens > MAX_SAMPLED_TOKENS:
-            problems.append(
-                f"a step samples {training.batch_size} completions of {sampling.max_tokens} tokens; "
-                f"lower one of them, to at most {MAX_SAMPLED_TOKENS:,} tokens in all"
-            )
-        if sampling.max_tokens >= model.seq_len:
-            problems.append(f"seq_len is {model.seq_len}; it must hold a prompt and {sampling.max_tokens} more tokens")
-        if max(sampling.stop_tokens) >= model.vocab_size:
-            problems.append(f"a stop token is outside the model's vocabulary of {model.vocab_size}")
-        if self.compute_class.tensor_parallel > 1:
-            problems.append(f"{objective} samples on one device; choose a compute class without tensor parallelism")
-        return problems
 
 
 @lru_cache(maxsize=64)

@@ -48,8 +48,8 @@ log = logging.getLogger(__name__)
 
 COMPILE_SECONDS: Final = 3600.0
 """The time limit of a call that may compile all kernels."""
-RUN_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming", "steps/sampling")
-"""Tiny steps with dense layers, experts, recurrent layers, 4-bit weights and sampling. All have packed rows."""
+RUN_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming")
+"""Tiny steps with dense layers, experts, recurrent layers and 4-bit weights. All have packed rows."""
 _TESTED_VECTORS: Final = ("operations/", "device/state of local steps", *RUN_VECTORS)
 
 _MAX_CODE: Final = 2**11 - 1

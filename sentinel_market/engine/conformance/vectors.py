@@ -28,8 +28,7 @@ from sentinel_market.engine.compute.attention import CausalMask, attend
 from sentinel_market.engine.compute.classes import VECTORS_FILE
 from sentinel_market.engine.compute.portable import portable_arithmetic
 from sentinel_market.engine.config.boundaries import Direction
-from sentinel_market.engine.config.objectives import ObjectiveName
-from sentinel_market.engine.config.spec import ModelSection, Precision, SamplingSection
+from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.engine.models.architecture import get_meta_model, stored_name, with_architecture
@@ -52,9 +51,6 @@ from sentinel_market.engine.values.tensors import digest_tensors
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
 _CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
-# The completions cross a tile of 256 keys, and enough of them end early for a GPU to drop rows.
-_SAMPLING: Final = SamplingSection(group_size=10, max_tokens=20, stop_tokens=tuple(range(8)), rewards=())
-_PROMPTS: Final = (range(250), (17, 3))
 
 
 def normals(name: str, *shape: int) -> Tensor:
@@ -89,7 +85,6 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "embedding": lambda x: functional.embedding(_indices(999, x), x, padding_idx=1),
     "gather": lambda x: x.gather(1, _indices(len(x), x).unsqueeze(1)),
     "index_copy": lambda x: x.detach().index_copy(0, torch.arange(9, device=x.device) * 2, x[-9:]),
-    "index_put": lambda x: x.detach().index_put((torch.arange(9, device=x.device) * 2,), x[-9:]),
     "pow": lambda x: x**3 * 7.0 ** x[0].detach() + (x * x + 1) ** -0.5,
     "sqrt": torch.sqrt,
     "rsqrt": torch.rsqrt,
@@ -147,12 +142,10 @@ class StepCase:
 
     Attributes:
         streams: Whether the stages stream their layers.
-        samples: Whether the model also samples completions. That needs a single stage.
     """
 
     model: Mapping[str, Any]
     method: Literal["lora", "full"] = "full"
-    objective: ObjectiveName = "sft"
     stored_type: str = "float32"
     stages: int = 1
     microbatches: int = 1
@@ -161,7 +154,6 @@ class StepCase:
     quantization: Literal["none", "nf4"] = "none"
     trainable_tokens: Sequence[int] = ()
     streams: bool = False
-    samples: bool = False
 
     def build_stages(self, *, portable: bool, device: str = "cpu", precision: Precision = "fp32") -> list[StageModel]:
         """Add the base model to this machine's store, and return its stages."""
@@ -191,17 +183,16 @@ class StepCase:
         return [build(section, stage, self.stages) for stage in range(self.stages)]
 
     def make_batch(self) -> Batch:
-        """Return sequences of two documents each, which DPO reads as a pair."""
+        """Return sequences of two documents each."""
         ids = normals("tokens", self.microbatches, 2, self.seq_len + 1).mul(2**16).long() % self.model["vocab_size"]
         tokens, targets = ids[..., :-1].clone(), ids[..., 1:].clone()
         tokens[..., self.seq_len // 2].bitwise_not_()  # A negative id starts the second document.
         targets[..., :2] = IGNORED
         microbatches = tuple(map(Microbatch, tokens, targets))
-        return Batch(microbatches, sum(count_targets(part, self.objective) for part in targets))
+        return Batch(microbatches, count_targets(targets))
 
-    def run(self, stages: Sequence[StageModel], config: TrainingConfig | None = None) -> list[Tensor]:
-        """Return the outputs and the gradient of each stage, from the last to the first, and then any samples."""
-        config = config or replace(_CONFIG, objective=self.objective)
+    def run(self, stages: Sequence[StageModel], config: TrainingConfig = _CONFIG) -> list[Tensor]:
+        """Return the outputs and the gradient of each stage, from the last to the first."""
         # The noise moves the adapters away from zero, where half of their gradients vanish.
         weights = [model.initial_weights(0) + normals("noise", model.size) * 0.03125 for model in stages]
         batches = forward_pipeline(stages, weights, self.make_batch(), config=config)
@@ -213,19 +204,11 @@ class StepCase:
             results.append(gradient)
             if batches:
                 batches[-1] = with_output_gradients(batches[-1], outputs)
-        if self.samples:
-            results += stages[0].sample(_PROMPTS, replace(config, microbatch_size=20, sampling=_SAMPLING), 0)
         return results
 
     def compute_digest(self, stages: Sequence[StageModel], precision: Precision) -> str:
         """Return the digest of the results of `run` in a precision."""
-        return _digest(self.run(stages, replace(_CONFIG, objective=self.objective, precision=precision)))
-
-    def sample_long_batch(self, stage: StageModel, precision: Precision) -> str:
-        """Return the digest of 32 completions of up to `seq_len` tokens, of which some end early."""
-        stage.load_weights(stage.initial_weights(0) + normals("noise", stage.size) * 0.03125)
-        sampling = replace(_SAMPLING, group_size=16, stop_tokens=(2,), max_tokens=self.seq_len)
-        return _digest(stage.sample(_PROMPTS, replace(_CONFIG, precision=precision, sampling=sampling), 0))
+        return _digest(self.run(stages, replace(_CONFIG, precision=precision)))
 
 
 def _step_results(settings: Mapping[str, Any], device: str) -> list[Tensor]:

@@ -6,15 +6,12 @@ corpus has most of its training rows in `shards`, which are fetched when a batch
 A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
 of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
 marks, and `token_ids` removes them.
-
-For an objective that samples, each sequence is one prompt, and its only target marks the prompt's last token.
-The inputs of rewards and environments are in a second file, the *reward data*, which never leaves the user's machine.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import groupby
 from typing import Final
@@ -22,22 +19,15 @@ from typing import Final
 import safetensors
 import safetensors.torch
 import torch
-from pydantic import ConfigDict, TypeAdapter
 from torch import Tensor
 
 from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.engine.config.spec import shard_rows
-from sentinel_market.engine.corpus.reward_rows import RewardRow
-from sentinel_market.engine.corpus.vocabulary import NO_VOCABULARY, Vocabulary
 from sentinel_market.utils.blobs import DIGEST_BYTES, digest_blob, split_digests
 from sentinel_market.utils.errors import ConfigError
 
 IGNORED: Final = -100
 """The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
-_REWARD_DATA: Final = TypeAdapter(
-    tuple[Sequence[bytes], Sequence[bytes], Vocabulary],
-    config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
-)
 
 
 @dataclass(frozen=True)
@@ -47,12 +37,10 @@ class Sequences:
     Attributes:
         tokens: int32, shape [n, T]. The input ids, with document marks.
         targets: int32, shape [n, T]. The next-token labels, or `IGNORED`.
-        reward_rows: If the sequences are prompts, the `RewardRow` of each as JSON.
     """
 
     tokens: Tensor
     targets: Tensor
-    reward_rows: Sequence[bytes] = ()
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -66,12 +54,6 @@ class Sequences:
         # In each reversed row, the index of the first target is the number of padding positions.
         padding = (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
         return self.targets.shape[1] - padding
-
-    def prompt(self, row: int) -> list[int]:
-        """Return the token ids of a row that is a prompt."""
-        target_positions = (self.targets[row] != IGNORED).nonzero()
-        length = int(target_positions[-1]) + 1
-        return self.tokens[row, :length].tolist()
 
     def find_problem(self, seq_len: int, vocab_size: int) -> str:
         """Return the first problem with untrusted shapes, masks or token ids, or "" if they are valid."""
@@ -94,8 +76,6 @@ class Corpus:
 
     Attributes:
         train: The training rows that are in no shard. They are numbered after the sharded rows.
-        vocabulary: If the sequences are prompts, the tokenizer that decodes their completions.
-        reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         shard_bytes: The size of the largest shard. It is stored in the spec, and not in the file.
         read_shard: Returns the rows of the shard with a digest. `steps.inputs.read_corpus` sets it.
@@ -104,8 +84,6 @@ class Corpus:
 
     train: Sequences
     validation: Sequences
-    vocabulary: Vocabulary = NO_VOCABULARY
-    reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
     shard_bytes: int = 0
     read_shard: Callable[[str], Sequences] | None = None
@@ -144,7 +122,7 @@ class Corpus:
         return digest_blob(self.to_bytes())
 
     def to_bytes(self) -> bytes:
-        """Return the public file: the digests of the shards, followed by the tensors as safetensors."""
+        """Return the file: the digests of the shards, followed by the tensors as safetensors."""
         tensors = {
             "train.tokens": self.train.tokens,
             "train.targets": self.train.targets,
@@ -154,31 +132,13 @@ class Corpus:
         tensors = {name: rows.int() for name, rows in tensors.items()}
         if self.validation_sources is not None:
             tensors["validation.sources"] = self.validation_sources
-        if self.reference_adapter is not None:
-            tensors["reference_adapter"] = self.reference_adapter
         # The library refuses tensors that share memory, so each is cloned.
         content = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
         return bytes.fromhex("".join(self.shards)) + bytes(content)
 
-    @cached_property
-    def reward_data(self) -> bytes:
-        """The private file with the reward rows and the vocabulary. It is empty unless the sequences are prompts."""
-        if not self.vocabulary.size:
-            return b""
-        return _REWARD_DATA.dump_json((self.train.reward_rows, self.validation.reward_rows, self.vocabulary))
-
-    def with_reward_data(self, reward_data: bytes) -> Corpus:
-        """Return the corpus with the content of its private file, which is trusted and may be empty."""
-        if not reward_data:
-            return self
-        train_rows, validation_rows, vocabulary = _REWARD_DATA.validate_json(reward_data)
-        train = replace(self.train, reward_rows=train_rows)
-        validation = replace(self.validation, reward_rows=validation_rows)
-        return replace(self, train=train, validation=validation, vocabulary=vocabulary)
-
     @classmethod
     def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
-        """Read an untrusted file. `steps.inputs.read_corpus` also checks the objective's requirements.
+        """Read an untrusted file. `steps.inputs.read_corpus` also checks it against the spec.
 
         Raises:
             ConfigError: The file is damaged, or does not match `seq_len` or `vocab_size`.
@@ -200,13 +160,7 @@ class Corpus:
         sources = named.get("validation.sources")
         if sources is not None and not _are_source_indices(sources, len(validation)):
             raise ConfigError("the run's data does not name one source for each validation row; prepare it again")
-        return cls(
-            train,
-            validation,
-            reference_adapter=named.get("reference_adapter"),
-            shards=split_digests(data[:start]),
-            validation_sources=sources,
-        )
+        return cls(train, validation, shards=split_digests(data[:start]), validation_sources=sources)
 
 
 def _are_source_indices(sources: Tensor, num_rows: int) -> bool:
@@ -230,16 +184,6 @@ def mix_sequences(parts: Sequence[Sequences]) -> tuple[Sequences, Tensor]:
     return Sequences(tokens[order], targets[order]), sources[order]
 
 
-def pack_prompts(prompts: Sequence[Sequence[int]], rows: Sequence[RewardRow], seq_len: int) -> Sequences:
-    """Put each prompt, as 1 to `seq_len` token ids, into a sequence of its own, with its row of the data."""
-    tokens = torch.zeros((len(prompts), seq_len), dtype=torch.int32)
-    targets = torch.full_like(tokens, IGNORED)
-    for row, prompt in enumerate(prompts):
-        tokens[row, : len(prompt)] = torch.tensor(prompt)
-        targets[row, len(prompt) - 1] = 0
-    return Sequences(tokens, targets, [row.to_bytes() for row in rows])
-
-
 def token_ids(tokens: Tensor) -> Tensor:
     """Return integer tokens of any shape without their document marks."""
     return torch.where(tokens < 0, ~tokens, tokens)
@@ -254,17 +198,3 @@ def position_ids(starts: Tensor) -> Tensor:
     index = torch.arange(starts.shape[1], device=starts.device).expand_as(starts)
     # The running maximum is the index at which the current document begins.
     return index - (index * starts).cummax(dim=1).values
-
-
-def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
-    """Return whether each row has exactly two documents, both with a target. The tensors are integers of shape [n, T].
-
-    The first document is a prompt with its chosen answer, and the second the same prompt with the rejected one.
-    """
-    has_mark = tokens < 0
-    in_second = has_mark.cummax(dim=1).values
-    has_target = targets != IGNORED
-    first_has_target = (has_target & ~in_second).any(dim=1)
-    second_has_target = (has_target & in_second).any(dim=1)
-    has_two_documents = has_mark.count_nonzero(dim=1) == 1
-    return bool((has_two_documents & first_has_target & second_has_target).all())

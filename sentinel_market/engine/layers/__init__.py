@@ -4,5 +4,4 @@
 - `attention`, `experts` and `tokens` adapt attention, mixture-of-experts layers and embeddings.
 - `balancing` adds the load-balancing loss of trained routers.
 - `layer_runner` recomputes and compiles layers.
-- `sampling` generates completions, with a `decoder` and its `kv_cache`.
 """

@@ -15,11 +15,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
-from transformers.masking_utils import eager_mask, sdpa_mask
+from transformers.masking_utils import sdpa_mask
 
 from sentinel_market.engine.compute.attention import CausalMask, attend
 from sentinel_market.engine.corpus.sequences import position_ids
-from sentinel_market.engine.layers.kv_cache import CodeLayer
 
 _NATIVE: Final = "sentinel_documents"
 _UNPACKED: Final = "sentinel_rows"
@@ -38,13 +37,17 @@ def use_own_attention(transformer: Any, *, portable: bool, is_recurrent: bool) -
         transformer.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
 
 
+def use_unpacked_attention(transformer: Any) -> None:
+    """Let native attention take a padding mask and a KV cache, and no packed documents. Generation needs that."""
+    if transformer.config._attn_implementation == _NATIVE:
+        transformer.config._attn_implementation = _UNPACKED
+
+
 def _make_causal_mask(
     *,
     batch_size: int,
     kv_length: int,
-    q_offset: int | Tensor,
     mask_function: Callable[..., Tensor],
-    attention_mask: Tensor | None,
     device: torch.device,
     local_size: int | None = None,
     **_: object,
@@ -52,44 +55,24 @@ def _make_causal_mask(
     """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
 
     Args:
-        q_offset: The index of the first query. When a single token is decoded, the index is a tensor of shape [1].
-        attention_mask: bool, shape [B, K]. It is false for padding. Each padding token becomes a document.
         local_size: The size of a sliding window.
     """
     rows = torch.arange(batch_size, device=device).unsqueeze(1)
     later = torch.arange(1, kv_length, device=device).unsqueeze(0)
     continues = mask_function(rows, 0, later, later - 1).expand(batch_size, -1)
-    if attention_mask is not None:
-        continues = continues & attention_mask[rows, later - 1]
-    starts = functional.pad(~continues, (1, 0), value=True)
-    if not isinstance(q_offset, Tensor):
-        # The host reads the mask to skip hidden tiles. Decoding leaves it on the device, because a copy would sync.
-        starts = starts.cpu()
-    indices = torch.arange(kv_length, device=starts.device)
+    # The host reads the mask to skip hidden tiles.
+    starts = functional.pad(~continues, (1, 0), value=True).cpu()
+    indices = torch.arange(kv_length)
     document_starts = indices - position_ids(starts)
     first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)
-    if isinstance(q_offset, Tensor):
-        return CausalMask(document_starts, first_keys[:, q_offset], query_index=q_offset)
-    return CausalMask(document_starts, first_keys[:, q_offset:])
-
-
-def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
-    """Build the mask of native attention. Generation pads its rows instead of packing them, so it uses sdpa's mask."""
-    if arguments["attention_mask"] is None:
-        return _make_causal_mask(**arguments)
-    if arguments["q_length"] == 1 and torch.is_autocast_enabled("cuda"):
-        # sdpa would convert a token's boolean mask to this additive one again in every layer.
-        return eager_mask(**arguments | {"dtype": torch.bfloat16})
-    return sdpa_mask(**arguments)
+    return CausalMask(document_starts, first_keys)
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]  # Each packing of documents would need its own graph.
 def _attend_natively(
-    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask, **options: Any
 ) -> tuple[Tensor, None]:
     """Return the attention [B, Q, H, D] of queries [B, H, Q, D], computed for each document on its own."""
-    if not isinstance(mask, CausalMask):
-        return _call_sdpa(module, query, key, value, mask, **options)
     if not mask.first_keys.any():
         return _call_sdpa(module, query, key, value, None, **options)
 
@@ -127,7 +110,7 @@ def _attend_portably(
     _module: nn.Module,
     query: Tensor,
     key: Tensor,
-    value: Tensor | tuple[Tensor, CodeLayer],
+    value: Tensor,
     mask: CausalMask | Tensor,
     *,
     scaling: float,
@@ -138,17 +121,13 @@ def _attend_portably(
     """Return the attention [B, Q, H, D] of queries [B, H, Q, D]. `s_aux` is the sinks of gpt-oss."""
     if isinstance(mask, Tensor):  # Qwen4 selects the keys of each query, and gives an additive mask [B, 1, Q, K].
         zeros = torch.zeros((len(key), key.shape[2]), dtype=torch.int64)
-        mask = CausalMask(zeros, zeros[:, : query.shape[2]], selected=mask.squeeze(1) == 0)
-    stored = None
-    if isinstance(value, tuple):
-        new_value, cache = value
-        key, value, stored = cache.append(key, new_value, mask)
-    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux, stored=stored), None
+        mask = CausalMask(zeros, zeros, selected=mask.squeeze(1) == 0)
+    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux), None
 
 
 AttentionInterface.register(_NATIVE, _attend_natively)
-AttentionMaskInterface.register(_NATIVE, _make_native_mask)
-AttentionInterface.register(_UNPACKED, _call_sdpa)  # The rows of a recurrent model are never packed.
+AttentionMaskInterface.register(_NATIVE, _make_causal_mask)
+AttentionInterface.register(_UNPACKED, _call_sdpa)  # Recurrent models and generation never pack their rows.
 AttentionMaskInterface.register(_UNPACKED, sdpa_mask)
 AttentionInterface.register(_PORTABLE, _attend_portably)
 AttentionMaskInterface.register(_PORTABLE, _make_causal_mask)

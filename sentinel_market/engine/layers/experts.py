@@ -55,14 +55,13 @@ def _run_experts(module: Any, hidden_states: Tensor, chosen: Tensor, weights: Te
 
 
 def _unwrap(module: Any) -> tuple[Any, dict[str, _Adapter]]:
-    """Return the experts within the wrappers of `peft`, and the enabled adapters by the name of their matrix."""
+    """Return the experts within the wrappers of `peft`, and the adapters by the name of their matrix."""
     adapters = {}
     while hasattr(module, "base_layer"):
-        if not module.disable_adapters:
-            down = module.lora_A["default"].weight.unflatten(0, (module.num_experts, -1))  # [E, r, in]
-            up = module.lora_B["default"].weight.unflatten(1, (-1, module.num_experts))  # [out, r, E]
-            up = up.permute(2, 0, 1).contiguous()
-            adapters[module.parameter_name] = (down.unbind(), up.unbind(), module.scaling["default"])
+        down = module.lora_A["default"].weight.unflatten(0, (module.num_experts, -1))  # [E, r, in]
+        up = module.lora_B["default"].weight.unflatten(1, (-1, module.num_experts))  # [out, r, E]
+        up = up.permute(2, 0, 1).contiguous()
+        adapters[module.parameter_name] = (down.unbind(), up.unbind(), module.scaling["default"])
         module = module.base_layer
     return module, adapters
 

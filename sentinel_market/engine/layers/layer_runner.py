@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 @dataclass(kw_only=True)
 class LayerRunner:
-    """Runs the layers of a run's stages. Sampling, evaluation and a reference model have no gradients, and run plainly.
+    """Runs the layers of a run's stages. A pass without gradients, as in an evaluation, runs plainly.
 
     Attributes:
         kept_layers: How many of a stage's last layers are exempt from activation checkpointing. The results are

@@ -21,13 +21,11 @@ def use_token_rows(transformer: Any, tokens: Sequence[int], device: torch.device
     """Make the embedding and the head of a model use their trained rows for these token ids."""
     if tokens:
         transformer.get_input_embeddings().register_forward_hook(partial(_replace_embeddings, tokens))
-        ids = torch.tensor(tokens, device=device)  # A CUDA graph could not copy them from the host.
+        ids = torch.tensor(tokens, device=device)
         transformer.get_output_embeddings().register_forward_hook(partial(_replace_logits, ids))
 
 
 def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], embeddings: Tensor) -> Tensor:
-    if getattr(layer, "_disable_adapters", False):
-        return embeddings
     rows = getattr(layer, TOKEN_ROWS) * getattr(layer, "embed_scale", 1.0)  # Gemma scales its embeddings.
     for token, row in zip(tokens, rows, strict=True):
         embeddings = torch.where((args[0] == token).unsqueeze(-1), row, embeddings)
@@ -35,8 +33,6 @@ def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], 
 
 
 def _replace_logits(ids: Tensor, layer: Any, args: tuple[Tensor], logits: Tensor) -> Tensor:
-    if getattr(layer, "_disable_adapters", False):
-        return logits
     bias = None if layer.bias is None else layer.bias[ids]
     own_logits = functional.linear(args[0], getattr(layer, TOKEN_ROWS), bias)
     # The ids are distinct. The portable class's rule for this operator would sync to check that.

@@ -33,7 +33,6 @@ from sentinel_market.engine.models.families import (
     WIDTH_SETTINGS,
     count_experts,
     declared_settings,
-    get_family,
     get_rope_groups,
     make_build_error,
     parse_config,
@@ -155,22 +154,18 @@ class CacheSizes(NamedTuple):
 
     Attributes:
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
-        layer: The cache of the largest layer.
-        attention: The same, with keys and values repeated for each query head.
-        scales: What a quantized cache needs in addition: its scales, and its anchors (the first key of a document).
+        attention: The cache of the largest layer, with keys and values repeated for each query head.
     """
 
     cache: int
-    layer: int
     attention: int
-    scales: int
 
 
 def cache_sizes(model: ModelSection) -> CacheSizes:
     """Return the sizes of the KV cache of a model whose architecture is valid."""
     config = get_meta_model(model).config
     layer_types = getattr(config, "layer_types", None) or [""] * model.num_layers
-    cache = largest = attention = scales = 0
+    cache = attention = 0
     for index, layer_type in enumerate(layer_types):
         layer = config.per_layer_config[index] if config.is_heterogeneous else config
         if layer_type == "linear_attention" and FAMILIES[config.model_type].is_recurrent:
@@ -182,21 +177,9 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
             per_head = 2 * model.seq_len * head_dim
             own = per_head * getattr(layer, "num_key_value_heads", num_heads)
             repeated = per_head * num_heads
-            num_scales = own // head_dim  # Each key and each value has one.
-            anchor_elements = own // (2 * model.seq_len)
-            scales += num_scales + anchor_elements
         cache += own
-        largest = max(largest, own)
         attention = max(attention, repeated)
-    return CacheSizes(cache, largest, attention, scales)
-
-
-def caches_codes(model: ModelSection, *, portable: bool) -> bool:
-    """Return whether the KV cache holds quantized keys and values, as fp16.
-
-    Recurrent families are excluded, because some read their cached keys outside attention.
-    """
-    return portable and not get_family(model).is_recurrent
+    return CacheSizes(cache, attention)
 
 
 def read_size(model: ModelSection, name: str) -> int:

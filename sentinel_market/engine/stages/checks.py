@@ -5,7 +5,6 @@ They run trial passes on a tiny copy of the model, because many unsupported sett
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
@@ -13,9 +12,7 @@ import torch
 
 from sentinel_market.engine.compute.portable import UnsupportedOperationError
 from sentinel_market.engine.compute.products import MAX_TERMS
-from sentinel_market.engine.config.objectives import OBJECTIVES
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.layers.balancing import get_balancing_coefficient
 from sentinel_market.engine.models.architecture import (
@@ -25,7 +22,6 @@ from sentinel_market.engine.models.architecture import (
     require_valid_architecture,
     shrink_model,
 )
-from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.layout import embedding_and_head_names, stage_layers
 from sentinel_market.engine.models.quantized_files import get_quantized_parameters
 from sentinel_market.engine.stages.model import StageModel
@@ -36,21 +32,10 @@ _CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
 
 
 def require_trainable_spec(spec: TrainSpec) -> None:
-    """Raise ConfigError unless the spec's model can be trained with its stages, compute class and objective."""
-    model, objective = spec.model, spec.training.objective
-    require_trainable(model, spec.parallelism.stages)
-    is_portable = spec.compute_class.is_portable
-    if is_portable:
-        require_portable(model)
-    if spec.training.sampling is not None:
-        failure = _try_sampling(shrink_model(model), portable=is_portable)
-        if failure:
-            raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
-    if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
-        raise ConfigError(
-            f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
-            "the two; train on the chosen answers with --objective sft, or choose another model"
-        )
+    """Raise ConfigError unless the spec's model can be trained with its stages and compute class."""
+    require_trainable(spec.model, spec.parallelism.stages)
+    if spec.compute_class.is_portable:
+        require_portable(spec.model)
 
 
 def require_trainable(model: ModelSection, stages: int) -> None:
@@ -151,18 +136,4 @@ def _try_step(model: ModelSection, *, portable: bool, trains_vectors: bool) -> s
         return error.operation
     except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
         return f"the settings ({error!r:.150})"
-    return ""
-
-
-@lru_cache(maxsize=16)
-def _try_sampling(model: ModelSection, *, portable: bool) -> str:
-    """Run a trial generation, with a KV cache and a chunked prefill of padded prompts. Return the error, or ""."""
-    stage = StageModel(replace(model, seq_len=1), portable=portable)
-    stage.load_weights(stage.initial_weights(0))
-    never = (model.vocab_size,)  # No token has this id, so sampling never stops early.
-    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, rewards=(Reward(kind="length"),))
-    try:
-        stage.sample([[1], [0, 1, 1, 0]], replace(_CONFIG, sampling=sampling), None)
-    except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
-        return f"{error!r:.150}"
     return ""

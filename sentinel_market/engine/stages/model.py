@@ -25,9 +25,7 @@ from sentinel_market.engine.layers.base_weights.layers import decode_on_use, spl
 from sentinel_market.engine.layers.base_weights.loading import load_frozen, scale_names
 from sentinel_market.engine.layers.experts import run_experts_in_order
 from sentinel_market.engine.layers.layer_runner import LayerRunner
-from sentinel_market.engine.layers.sampling import sample_tokens
 from sentinel_market.engine.layers.tokens import use_token_rows
-from sentinel_market.engine.models.adapters import TOKEN_ROWS
 from sentinel_market.engine.models.architecture import get_layers, get_meta_model
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.layout import (
@@ -37,10 +35,9 @@ from sentinel_market.engine.models.layout import (
     stage_layers,
 )
 from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
-from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
+from sentinel_market.engine.steps.loss import compute_losses
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
-from sentinel_market.engine.values.completions import Completions, LiveEpisodes
 from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.precision import autocast
@@ -63,7 +60,6 @@ class StageModel(nn.Module, Stage):
 
     Attributes:
         trained_parameters: The parameters of `specs`, in the same order.
-        is_reference: Whether the model is inside `as_reference`.
 
     Raises:
         ConfigError: The base model is missing.
@@ -93,13 +89,11 @@ class StageModel(nn.Module, Stage):
         self._keeps_on_host = checkpoint_activations and self.device.type == "cuda"
         # One entry per forward pass that awaits its backward pass: (inputs, result), or None if the graph was dropped.
         self._pending: deque[tuple[Microbatch, Tensor] | None] = deque()
-        self._reference: list[Tensor] | None = None
         self._inner_optimizer: InnerOptimizer | None = None
         self._paused_optimizer: InnerOptimizer | None = None
         # Each output of a tied embedding that awaits its backward pass, and the leaf that gets the output's gradient.
         self._deferred: list[tuple[Tensor, Tensor]] = []
         self._gradient_device = torch.device("cpu")
-        self.is_reference = False
         self._own_layers = stage_layers(section, stage, num_stages)
         self.transformer = self._build_transformer(precision)
         decode_on_use(self.transformer)
@@ -209,7 +203,7 @@ class StageModel(nn.Module, Stage):
         if not self._steps_on_host:
             self.save_paused_steps()
         self._clear_passes()
-        self._reference = self._inner_optimizer = None
+        self._inner_optimizer = None
         self._weights = self._trained
 
     def save_paused_steps(self) -> None:
@@ -286,7 +280,7 @@ class StageModel(nn.Module, Stage):
             balancing = self._balancer.balancing(microbatch.targets, batch.num_targets)
             with self._arithmetic(), torch.enable_grad(), balancing:
                 with autocast(self.device, config.precision):
-                    losses = self._compute_result(self._prepare(microbatch, None)[0], config)
+                    losses = self._compute_result(self._prepare(microbatch, None)[0])
                 torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:  # noqa: ARG002
@@ -317,42 +311,6 @@ class StageModel(nn.Module, Stage):
             return join_parameters(chunk.decode() for chunk in self._inner_optimizer.chunks)
         return join_parameters(self._weights[spec] for spec in self.specs)
 
-    def sample(
-        self,
-        prompts: Sequence[Sequence[int]],
-        config: TrainingConfig,
-        index: int | None,
-        claimed: Completions | None = None,
-        live: LiveEpisodes | None = None,
-        limits: Sequence[int] = (),
-    ) -> tuple[Tensor, Tensor]:
-        return sample_tokens(self, prompts, config, index, claimed, live, limits)
-
-    def load_reference(self, weights: Tensor) -> None:
-        self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]
-
-    @contextmanager
-    def as_reference(self) -> Iterator[None]:
-        """Compute as the reference model, without gradients. It has the adapter of `load_reference`, or no adapter."""
-        self._toggle_reference()
-        try:
-            with torch.no_grad():
-                yield
-        finally:
-            self._toggle_reference()
-
-    def _toggle_reference(self) -> None:
-        self.is_reference = not self.is_reference
-        if self._reference is None:
-            # The public switch of `peft` would change `requires_grad`, on which sharding relies.
-            layers: list[Any] = [module for module in self.modules() if _has_adapter(module)]
-            for layer in layers:
-                layer._disable_adapters = self.is_reference
-            return
-        for index, parameter in enumerate(self.trained_parameters):
-            parameter.data, self._reference[index] = self._reference[index], parameter.data
-        torch.clear_autocast_cache()  # The cache still has 16-bit copies of the weights that were swapped out.
-
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
@@ -378,7 +336,7 @@ class StageModel(nn.Module, Stage):
             deferring = nullcontext() if num_targets is None else self._defer_tied_embedding(config)
             # A training pass always builds its graph, because torch may choose other kernels without one.
             with torch.set_grad_enabled(num_targets is not None), autocast(self.device, config.precision), deferring:
-                result = self._compute_result(inputs, config)
+                result = self._compute_result(inputs)
             if start_gradient is not None:
                 torch.autograd.backward(result, start_gradient.expand_as(result))
         return self._make_output(inputs, result)
@@ -408,7 +366,7 @@ class StageModel(nn.Module, Stage):
         inputs, _ = self._prepare(microbatch, num_targets)
         saving = save_on_cpu(pin_memory=True) if has_room and self._keeps_on_host else nullcontext()
         with torch.enable_grad(), autocast(self.device, config.precision), saving:
-            result = self._compute_result(inputs, config)
+            result = self._compute_result(inputs)
         self._pending.append((inputs, result) if has_room else None)
         return self._make_output(inputs, result)
 
@@ -425,10 +383,10 @@ class StageModel(nn.Module, Stage):
         tokens = microbatch.tokens.to(self.device)
         return replace(microbatch, tokens=tokens, activation=activation, output_gradient=None), start_gradient
 
-    def _compute_result(self, inputs: Microbatch, config: TrainingConfig) -> Tensor:
+    def _compute_result(self, inputs: Microbatch) -> Tensor:
         """Return the losses of the last stage, or the activation [B, T, D] of an earlier stage."""
         if self.is_last:
-            return TRAINING_OBJECTIVES[config.objective].compute_losses(self, inputs, config)
+            return compute_losses(self, inputs)
         activation: Tensor = self(inputs.tokens, inputs.activation)
         return activation
 
@@ -460,12 +418,6 @@ class StageModel(nn.Module, Stage):
     def _copy_input(self, tensor: Tensor) -> Tensor:
         """Copy a tensor to fresh memory on the device, because strides and alignment can change a kernel's rounding."""
         return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
-
-
-def _has_adapter(module: nn.Module) -> bool:
-    from peft.tuners.tuners_utils import BaseTunerLayer
-
-    return isinstance(module, BaseTunerLayer) or hasattr(module, TOKEN_ROWS)
 
 
 class _Skipped(nn.Module):

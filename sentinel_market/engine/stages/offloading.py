@@ -95,7 +95,7 @@ class OffloadedStage(StreamedStage):
                     passes = [self._record_arguments(inputs, config) for inputs, _ in prepared]
                 elif index == HEAD:
                     for state, (inputs, start_gradient) in zip(passes, prepared, strict=True):
-                        outputs.append(self._make_output(inputs, self._run_head(state, None, start_gradient, config)))
+                        outputs.append(self._make_output(inputs, self._run_head(state, start_gradient, config)))
                 else:
                     self._forward_layer(index, passes, config, saves_inputs=num_targets is not None)
         if num_targets is not None:

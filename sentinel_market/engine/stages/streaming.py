@@ -158,16 +158,12 @@ class StreamedStage(StageModel):
         runs_backward = start_gradients[0] is not None
         keeps_passes = num_targets is not None and not runs_backward and not self._kept
 
-        references: Sequence[Tensor | None] = [None] * len(group)
-        if config.uses_reference_model:
-            with self.as_reference():
-                references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
         passes = self._pop_kept_passes(inputs) if runs_backward else []
         if not passes:
             passes = self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps_passes)
         results = [
-            self._run_head(state, reference, start_gradient, config)
-            for state, reference, start_gradient in zip(passes, references, start_gradients, strict=True)
+            self._run_head(state, start_gradient, config)
+            for state, start_gradient in zip(passes, start_gradients, strict=True)
         ]
         if runs_backward:
             self._backward_layers(passes, config)
@@ -223,19 +219,13 @@ class StreamedStage(StageModel):
         self._call_with(record, partial(self, microbatch.tokens, microbatch.activation), config)
         return Pass(microbatch, layer_inputs[0], arguments, hidden=_as_leaf(layer_inputs[0]))
 
-    def _run_head(
-        self, state: Pass, reference: Tensor | None, start_gradient: Tensor | None, config: TrainingConfig
-    ) -> Tensor:
+    def _run_head(self, state: Pass, start_gradient: Tensor | None, config: TrainingConfig) -> Tensor:
         """Run the final norm and the head, forward and backward. Return the losses or the activation."""
 
         def recall(index: int, hidden: Tensor, *_args: Any, **_kwargs: Any) -> Tensor:
-            if index != self._own_layers[-1]:
-                return hidden
-            if reference is not None and self.is_reference:
-                return reference
-            return state.hidden.clone()
+            return state.hidden.clone() if index == self._own_layers[-1] else hidden
 
-        result = self._call_with(recall, partial(self._compute_result, state.microbatch, config), config)
+        result = self._call_with(recall, partial(self._compute_result, state.microbatch), config)
         if start_gradient is not None:
             self._backward_head(state, result, start_gradient.expand_as(result))
         return result.detach()

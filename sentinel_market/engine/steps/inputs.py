@@ -12,14 +12,11 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from sentinel_market.engine.config.rewards import TrainerState
 from sentinel_market.engine.config.spec import TrainSpec, shard_rows
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shards import Fetch, make_shard_reader, open_local_shards
-from sentinel_market.engine.models.layout import flat_size
-from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
-from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets, order_rows
+from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets, make_batch, order_rows
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 
@@ -37,9 +34,6 @@ def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corp
         raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
     seq_len, vocab_size = spec.model.seq_len, spec.model.vocab_size
     corpus = Corpus.from_bytes(bytes(data), seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
-    problem = TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec)
-    if problem:
-        raise ConfigError(f"the run's data {problem}; prepare it again")
     if spec.training.eval_sequences and not len(corpus.validation):
         raise ConfigError("it asks for a validation loss, and its data has no validation set")
     if not corpus.shards:
@@ -48,18 +42,6 @@ def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corp
     fetch = fetch or open_local_shards(corpus)
     read_shard = make_shard_reader(fetch, seq_len=seq_len, vocab_size=vocab_size, max_bytes=corpus.shard_bytes)
     return replace(corpus, read_shard=read_shard)
-
-
-def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
-    """Raise ConfigError if the data has a reference adapter that does not fit the spec. This builds the meta model."""
-    weights = corpus.reference_adapter
-    if weights is None:
-        return
-    if not spec.training.uses_reference_model:
-        raise ConfigError(f"its data has a reference adapter, and the objective {spec.training.objective} uses none")
-    size = flat_size(spec.model, 0, 1)
-    if weights.dtype != torch.float32 or weights.shape != (size,) or not weights.isfinite().all():
-        raise ConfigError(f"its reference adapter is not {size} finite numbers in fp32")
 
 
 def train_batch(
@@ -80,11 +62,7 @@ def train_batch(
     if not config.has_local_steps:
         index = cursor * config.replicas + replica
         part, rows = corpus.load(_list_rows(spec, corpus, [index]))
-        objective = TRAINING_OBJECTIVES[config.objective]
-        index += _first_batch(spec)
-        batch = objective.make_batch(corpus, part, rows, index=index, config=config)
-        seeds = (_derive_seed(f"{spec.seed}/{index}/{group}") for group in range(len(rows)))
-        return _with_episode_inputs(batch, spec, seeds, position=position)
+        return make_batch(part, rows, config.microbatch_size)
 
     indices = spec.remaining_batches(replica, cursor)[: config.local_steps][:steps]
     part, rows = corpus.load(_list_rows(spec, corpus, indices))
@@ -107,7 +85,7 @@ def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
 
 def list_remaining_shards(spec: TrainSpec, corpus: Corpus, cursor: int) -> list[str]:
     """Return the shards that the run needs once all replicas have read `cursor` batches, the earliest first."""
-    size = spec.training.rows_per_step
+    size = spec.training.batch_size
     # `_list_rows` reorders the batches within each group, so only whole groups count as read.
     group_cursor = cursor - cursor % _count_adjacent_batches(spec)
     num_read = group_cursor * spec.parallelism.replicas
@@ -121,35 +99,16 @@ def list_remaining_shards(spec: TrainSpec, corpus: Corpus, cursor: int) -> list[
     return _find_shards(corpus, _order_rows(spec, corpus, samples))
 
 
-def validation_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None), *, position: int = 0) -> Batch:
-    """Return the sequences on which the validation loss is measured, or a part of them.
-
-    Each row's number is the seed of its environment, so that all checkpoints get the same tasks.
-
-    Args:
-        position: The steps of this run before the evaluation.
-    """
+def validation_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None)) -> Batch:
+    """Return the sequences on which the validation loss is measured, or a part of them."""
     num_rows = min(len(corpus.validation), spec.training.eval_sequences)
     rows = list(range(num_rows)[part])
-    config = training_config(spec)
-    batch = TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+    batch = make_batch(corpus.validation, rows, spec.training.microbatch_size)
     if corpus.validation_sources is not None:
-        counts = [count_targets(corpus.validation.targets[row : row + 1], config.objective) for row in rows]
+        counts = [count_targets(corpus.validation.targets[row]) for row in rows]
         sources = corpus.validation_sources[rows]
         batch = replace(batch, loss_sources=sources.repeat_interleave(torch.tensor(counts)))
-    return _with_episode_inputs(batch, spec, rows, position=position)
-
-
-def _with_episode_inputs(batch: Batch, spec: TrainSpec, seeds: Iterable[int], *, position: int) -> Batch:
-    """Add the seeds and the trainer's state to a batch of prompts. The steps of earlier runs count."""
-    if batch.prompts is None:
-        return batch
-    state = TrainerState(spec.start.steps + position, spec.start.steps + spec.training.steps)
-    return replace(batch, prompts=replace(batch.prompts, seeds=tuple(seeds), trainer_state=state))
-
-
-def _derive_seed(name: str) -> int:
-    return int.from_bytes(blake3(f"sentinel-market/environment/v1/{name}".encode()).digest(6))
+    return batch
 
 
 def _first_batch(spec: TrainSpec) -> int:
@@ -167,7 +126,7 @@ def _count_adjacent_batches(spec: TrainSpec) -> int:
 
 def _list_rows(spec: TrainSpec, corpus: Corpus, batches: Iterable[int]) -> list[int]:
     """Return the rows of the data in these batches of the run."""
-    size = spec.training.rows_per_step
+    size = spec.training.batch_size
     num_replicas = spec.parallelism.replicas
     num_adjacent = _count_adjacent_batches(spec)
     group_size = num_adjacent * num_replicas

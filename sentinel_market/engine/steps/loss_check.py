@@ -80,11 +80,9 @@ def _measure_loss(
     # A microbatch must fit in the memory that is planned for a step.
     batch = make_batch(sequences, rows, min(config.microbatch_size, config.batch_size))
     try:
-        loss = evaluate([model], [weights], batch, config=config).loss
+        return evaluate([model], [weights], batch, config=config).loss
     except NonFiniteError:
         return math.inf
-    assert loss is not None
-    return loss
 
 
 def random_integer(seed: str, index: int) -> int:

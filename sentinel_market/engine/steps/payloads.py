@@ -19,7 +19,6 @@ from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
 from sentinel_market.engine.values.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
 from sentinel_market.utils.errors import MalformedError
@@ -32,7 +31,7 @@ _CLEARS_MOMENTUM = "clears_momentum"
 
 
 def encode_update(update: Update) -> Blob:
-    """Return the blob of an update: its gradient, with the losses of a last stage or with its completions."""
+    """Return the blob of an update: its gradient, with the losses of a last stage."""
     assert update.gradient is not None
     tensors = update.gradient.to_tensors()
     for index, output in enumerate(update.outputs):
@@ -40,8 +39,6 @@ def encode_update(update: Update) -> Blob:
             tensors[f"losses.{index}"] = output.losses
     if update.step_losses is not None:
         tensors[_STEP_LOSSES] = update.step_losses
-    if update.completions is not None:
-        tensors |= with_prefix("completions", update.completions.to_tensors())
     return save_tensors(tensors)
 
 
@@ -57,18 +54,17 @@ def decode_update(data: Blob, model: StageLayout, batch: Batch, *, config: Train
         MalformedError: The data is not an update of this stage.
     """
     tensors = _load_update(data, model, config)
-    completions = _pop_completions(tensors, model, config)
     indices = range(len(batch.microbatches))
     outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
     step_losses = tensors.pop(_STEP_LOSSES, None)
     gradient = QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits)
-    return Update(outputs, gradient, completions, step_losses=step_losses)
+    return Update(outputs, gradient, step_losses=step_losses)
 
 
 def decode_gradient(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
     """Read only the gradient of an untrusted update. Raises MalformedError."""
     tensors = _load_update(data, model, config)
-    gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith(("losses.", "completions."))}
+    gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith("losses.")}
     return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
 
 
@@ -93,18 +89,6 @@ def decode_merged(data: Blob, model: StageLayout, config: TrainingConfig) -> tup
 def merged_config(config: TrainingConfig) -> TrainingConfig:
     """Return the settings with which `max_update_bytes` bounds a swarm's merged update."""
     return replace(config, bits=config.merged_bits)
-
-
-def decode_completions(data: Blob, model: StageLayout, config: TrainingConfig) -> Completions | None:
-    """Read only the completions of an untrusted update, if the run samples. Raises MalformedError."""
-    return _pop_completions(_load_update(data, model, config), model, config)
-
-
-def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: TrainingConfig) -> Completions | None:
-    """Take the completions out of untrusted tensors, if the run samples. Raises MalformedError."""
-    if config.sampling is None:
-        return None
-    return Completions.from_tensors(pop_prefixed("completions", tensors), model.section, config)
 
 
 def save_output(output: MicrobatchOutput) -> Blob:
@@ -139,15 +123,15 @@ def _load_update(data: Blob, model: StageLayout, config: TrainingConfig) -> dict
 
 
 def _max_update_tensors(config: TrainingConfig) -> int:
-    """Count the gradient's codes and scales, and the losses of at most `batch_size` microbatches or the completions."""
-    return 2 + (config.batch_size if config.sampling is None else len(fields(Completions)))
+    """Count the gradient's codes and scales, and the losses of at most `batch_size` microbatches."""
+    return 2 + config.batch_size
 
 
 def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
-    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and losses or completions."""
+    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and the losses."""
     gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
-    sequence_bytes = config.batch_size * config.published_bytes(model.section.seq_len)
-    return gradient_bytes + max(sequence_bytes, 4 * config.local_steps)  # Local steps publish one fp32 loss each.
+    num_losses = max(config.batch_size * model.section.seq_len, config.local_steps)  # A local step has one loss.
+    return gradient_bytes + 4 * num_losses
 
 
 def _output_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:

@@ -53,8 +53,7 @@ def measure_gradient_rows(
 ) -> int:
     """Return the distinct rows in the gradients of the layers' dense matrices, on a fixed batch of up to 128 tokens.
 
-    The count is 0 if the loss is NaN or Inf. Tensors between stages are not quantized. The objective must be SFT,
-    which holds for all runs that take local steps or train all weights.
+    The count is 0 if the loss is NaN or Inf. Tensors between stages are not quantized.
 
     Args:
         weights: The trained weights of each stage: fp32, shape [N].

@@ -21,22 +21,9 @@ from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import ParameterSpec, embedding_and_head_names
 from sentinel_market.engine.models.tensor_names import published_shapes
 from sentinel_market.engine.optim.state import round_weights
-from sentinel_market.engine.steps.episodes import MakeResponder, NextParts, no_responder, play_episodes
 from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.codecs.gradients import MAX_ELEMENT
-from sentinel_market.engine.values.completions import (
-    GIVEN,
-    PADDING,
-    Completions,
-    Episode,
-    LiveEpisodes,
-    Prompts,
-    count_positions_left,
-    join_parts,
-    pad_rows,
-    unpad_rows,
-)
 from sentinel_market.engine.values.gradient import MicrobatchOutput, clip_gradient, present_tensors
 from sentinel_market.engine.values.tensors import NonFiniteError, is_finite
 
@@ -108,8 +95,7 @@ class Stage(StageLayout, ABC):
         may pass them again with gradients, in the same order and groups. The stage then reuses the graphs that it kept.
 
         Args:
-            num_targets: The number of losses (target tokens or preference pairs) in the whole step. With None only the
-                forward pass runs.
+            num_targets: The number of target tokens in the whole step. With None only the forward pass runs.
 
         Raises:
             NonFiniteError: An output contains NaN or Inf.
@@ -119,44 +105,6 @@ class Stage(StageLayout, ABC):
             if not all(is_finite(tensor) for tensor in present_tensors(output).values()):
                 raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
         return outputs
-
-    def compute_completions(
-        self,
-        prompts: Prompts,
-        config: TrainingConfig,
-        *,
-        make_responder: MakeResponder = no_responder,
-        greedy: bool = False,
-    ) -> Completions:
-        """Sample a group of completions for each prompt, or with `greedy` the likeliest one, and grade them.
-
-        Raises:
-            NonFiniteError: A probability is NaN or Inf.
-            RewardError: A reward or the environment has failed.
-        """
-        sampling = config.sampling
-        assert sampling is not None
-        group_size = 1 if greedy else sampling.group_size
-        probabilities = torch.full((len(prompts.tokens) * group_size, sampling.max_tokens), GIVEN)
-        started: dict[int, Episode] = {}  # All episodes take the first turn, and then grow in place.
-
-        def take_turns(live: LiveEpisodes) -> NextParts:
-            started.update(live)
-            limits = count_positions_left(list(started.values()), sampling)
-            index = None if greedy else prompts.index
-            turn_tokens, turn_probabilities = self.sample(prompts.rows(), config, index, prompts.claimed, live, limits)
-            if not is_finite(turn_probabilities):
-                raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
-            turns = dict(zip(live, unpad_rows(turn_tokens), strict=True))
-            for (row, turn), values in zip(turns.items(), turn_probabilities, strict=True):
-                start = len(join_parts(live[row]))
-                probabilities[row, start : start + len(turn)] = values[: len(turn)]
-            return turns
-
-        responder = make_responder(prompts, sampling, group_size)
-        episodes = play_episodes(take_turns, responder, sampling)
-        tokens = pad_rows(list(map(join_parts, episodes)), length=sampling.max_tokens)
-        return Completions(tokens, probabilities.masked_fill(tokens == PADDING, 0), responder.score(episodes))
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         """Return the accumulated gradient, clipped: fp32, shape [N]. Call it once a step. Raises NonFiniteError."""
@@ -183,10 +131,6 @@ class Stage(StageLayout, ABC):
 
         The stage never writes to the vector. A streamed stage goes on reading it, so it must not change meanwhile.
         """
-
-    @abstractmethod
-    def load_reference(self, weights: Tensor) -> None:
-        """Give the reference model these trained weights (fp32, shape [N]) until the next `load_weights`."""
 
     @abstractmethod
     def run_microbatches(
@@ -234,18 +178,6 @@ class Stage(StageLayout, ABC):
     @abstractmethod
     def read_weights(self) -> Tensor:
         """Return the trained weights after the local steps so far: fp32, shape [N]."""
-
-    @abstractmethod
-    def sample(
-        self,
-        prompts: Sequence[Sequence[int]],
-        config: TrainingConfig,
-        index: int | None,
-        claimed: Completions | None = None,
-        live: LiveEpisodes | None = None,
-        limits: Sequence[int] = (),
-    ) -> tuple[Tensor, Tensor]:
-        """Run `layers.sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
 
     @abstractmethod
     def accumulated_gradient(self) -> Tensor:

@@ -17,13 +17,8 @@ import blake3
 import torch
 from torch import Tensor
 
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.engine.steps.episodes import MakeResponder, no_responder
-from sentinel_market.engine.steps.objectives import TRAINING_OBJECTIVES
-from sentinel_market.engine.steps.objectives.dpo import summarize_rewards
-from sentinel_market.engine.steps.objectives.grpo import compute_greedy_rewards
 from sentinel_market.engine.steps.pipeline import (
     PipelineLink,
     decode_inputs,
@@ -39,8 +34,7 @@ from sentinel_market.engine.values.codecs.gradients import (
     quantize_chunks,
     quantize_gradient,
 )
-from sentinel_market.engine.values.completions import Completions
-from sentinel_market.engine.values.gradient import MicrobatchOutput, drop_rewards
+from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 StepCallback = Callable[[float], bool | None]
 """A function that gets the loss after each local step. It returns True to end the update, or raises to cancel it."""
@@ -51,10 +45,9 @@ class Update:
     """The result of a step: the outputs of each microbatch, and the quantized gradient.
 
     Attributes:
-        outputs: The outputs of each microbatch. A step that samples has none, and neither do local steps.
+        outputs: The outputs of each microbatch. Local steps have none.
         gradient: After local steps, this is the pseudo-gradient. It is None if a pipeline stage has sent
             outputs, but has not completed its step.
-        completions: The completions of a step that samples.
         grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
         step_losses: The mean loss of each of n local steps: fp32, shape [n].
         secret: A digest of the gradient before quantization. Only a machine that has computed the whole step knows it,
@@ -63,7 +56,6 @@ class Update:
 
     outputs: tuple[MicrobatchOutput, ...]
     gradient: QuantizedGradient | None
-    completions: Completions | None = None
     grad_norm: float = 0.0
     step_losses: Tensor | None = None
     secret: bytes | None = field(default=None, repr=False)
@@ -73,20 +65,22 @@ class Update:
         """The number of local steps, or 1 without them."""
         return 1 if self.step_losses is None else len(self.step_losses)
 
+    @property
+    def loss(self) -> float | None:
+        """The mean loss in nats, or None before the last stage. It has the same bits on every machine."""
+        if self.step_losses is not None:
+            return fmean(self.step_losses.tolist())
+        if all(output.losses is None for output in self.outputs):
+            return None
+        return mean_loss(self.outputs)
+
 
 @dataclass(frozen=True)
 class ValidationMetrics:
-    """The mean loss on a batch in nats, and for preference pairs the accuracy and the mean reward of each side.
+    """The mean loss on a batch in nats. See `ValidationPoint` for the `source_losses` of a mixture."""
 
-    An objective that samples has only the mean reward, which is None if the rewards skip every completion.
-    """
-
-    loss: float | None = None
-    accuracy: float | None = None
-    reward: float | None = None
+    loss: float
     source_losses: tuple[float | None, ...] = ()
-    chosen_reward: float | None = None
-    rejected_reward: float | None = None
 
 
 def compute_update(
@@ -96,7 +90,6 @@ def compute_update(
     *,
     config: TrainingConfig,
     link: PipelineLink | None = None,
-    make_responder: MakeResponder = no_responder,
     after_local_step: StepCallback = lambda _: None,
     with_secret: bool = False,
 ) -> Update:
@@ -105,27 +98,22 @@ def compute_update(
     Args:
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
-        make_responder: The source of a sampling step's replies and scores.
         after_local_step: If it ends the update after n steps, the result is the update of `batch.take_steps(n)`.
         with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
-        RewardError: A reward or the environment has failed.
     """
-    _load(model, weights, batch)
+    model.load_weights(weights)
     norms: list[float] = []
     if batch.local_steps is not None:
         update, norms = _run_local_steps(model, batch.local_steps, config, after_local_step)
         gradient = model.compute_pseudo_gradient(weights)
         quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
     else:
-        batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, make_responder)
         outputs = _run_loaded(model, batch, config, link)
         gradient = model.compute_gradient(config)
-        # The losses of sampled tokens follow from the rewards, so they are not published.
-        published = outputs if completions is None else ()
-        update = Update(published, gradient=None, completions=completions, grad_norm=model.grad_norm)
+        update = Update(outputs, gradient=None, grad_norm=model.grad_norm)
         quantized = quantize_gradient(gradient, config.bits)
 
     # There is no secret if anybody could compute the digest from the update. That is the case for a gradient of
@@ -165,7 +153,7 @@ def run_passes(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingC
 
     A stage before the last runs only forward if the batch has no gradients for it.
     """
-    _load(model, weights, batch)
+    model.load_weights(weights)
     return _run_loaded(model, batch, config, link=None)
 
 
@@ -184,20 +172,8 @@ def _run_loaded(
     return tuple(outputs)
 
 
-def _load(model: Stage, weights: Tensor, batch: Batch) -> None:
-    model.load_weights(weights)
-    if batch.reference_adapter is not None:
-        model.load_reference(batch.reference_adapter)
-
-
 def train_pipeline_step(
-    stages: Sequence[Stage],
-    checkpoints: Sequence[Checkpoint],
-    batch: Batch,
-    *,
-    config: TrainingConfig,
-    position: int,
-    make_responder: MakeResponder = no_responder,
+    stages: Sequence[Stage], checkpoints: Sequence[Checkpoint], batch: Batch, *, config: TrainingConfig, position: int
 ) -> tuple[list[Checkpoint], Update]:
     """Run one step through all stages in this process. Return the state of each after it, and their joined update.
 
@@ -205,7 +181,7 @@ def train_pipeline_step(
         NonFiniteError: Training has diverged.
     """
     weights = [checkpoint.weights for checkpoint in checkpoints]
-    updates = compute_pipeline_updates(stages, weights, batch, config=config, make_responder=make_responder)
+    updates = compute_pipeline_updates(stages, weights, batch, config=config)
     next_checkpoints = []
     for model, checkpoint, update in zip(stages, checkpoints, updates, strict=True):
         assert update.gradient is not None
@@ -219,7 +195,6 @@ def compute_pipeline_updates(
     batch: Batch,
     *,
     config: TrainingConfig,
-    make_responder: MakeResponder = no_responder,
     after_local_step: StepCallback = lambda _: None,
 ) -> list[Update]:
     """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
@@ -233,12 +208,7 @@ def compute_pipeline_updates(
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
         update = compute_update(
-            model,
-            weights[model.stage],
-            stage_batch,
-            config=config,
-            make_responder=make_responder,
-            after_local_step=after_local_step,
+            model, weights[model.stage], stage_batch, config=config, after_local_step=after_local_step
         )
         updates.insert(0, update)
     return updates
@@ -294,17 +264,12 @@ def join_losses(outputs: Sequence[MicrobatchOutput]) -> Tensor:
 
 def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
     """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
-    losses = drop_rewards(join_losses(outputs))
+    losses = join_losses(outputs)
     return math.fsum(losses.tolist()) / len(losses)
 
 
 def evaluate(
-    stages: Sequence[Stage],
-    weights: Sequence[Tensor],
-    batch: Batch,
-    *,
-    config: TrainingConfig,
-    make_responder: MakeResponder = no_responder,
+    stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
 ) -> ValidationMetrics:
     """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
 
@@ -314,23 +279,16 @@ def evaluate(
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    values = measure_batch(stages, weights, batch, config=config, make_responder=make_responder)
-    return summarize_measurements(values, config, batch.loss_sources)
+    losses = measure_batch(stages, weights, batch, config=config)
+    return summarize_measurements(losses, batch.loss_sources)
 
 
 def measure_batch(
-    stages: Sequence[Stage],
-    weights: Sequence[Tensor],
-    batch: Batch,
-    *,
-    config: TrainingConfig,
-    make_responder: MakeResponder = no_responder,
+    stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
 ) -> Tensor:
-    """Run the passes of `evaluate`, and return all `MicrobatchOutput.losses`, or the reward of each prompt."""
+    """Run the passes of `evaluate`, and return the loss of each target: fp32, shape [n]."""
     for model, stage_weights in zip(stages, weights, strict=True):
-        _load(model, stage_weights, batch)
-    if batch.prompts is not None:
-        return compute_greedy_rewards(stages[0], batch.prompts, config, make_responder)
+        model.load_weights(stage_weights)
     outputs = [MicrobatchOutput()] * len(batch.microbatches)
     for model in stages:
         for group in group_microbatches(model, batch):
@@ -339,26 +297,11 @@ def measure_batch(
     return join_losses(outputs)
 
 
-def summarize_measurements(values: Tensor, config: TrainingConfig, sources: Tensor | None = None) -> ValidationMetrics:
-    """Return the metrics of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
-    if config.sampling is not None:
-        return ValidationMetrics(reward=_mean(values))
-    losses = drop_rewards(values)
-    metrics = ValidationMetrics(_mean(losses))
-    if OBJECTIVES[config.objective].uses_pairs:
-        rewards = summarize_rewards(values[:, 1:])
-        metrics = replace(
-            metrics,
-            accuracy=rewards["rewards/accuracies"],
-            chosen_reward=rewards["rewards/chosen"],
-            rejected_reward=rewards["rewards/rejected"],
-        )
+def summarize_measurements(losses: Tensor, sources: Tensor | None = None) -> ValidationMetrics:
+    """Return the means of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
+    loss = fmean(losses.tolist())
     if sources is None:
-        return metrics
+        return ValidationMetrics(loss)
     num_sources = int(sources.max()) + 1
-    source_losses = [_mean(losses.cpu()[sources == source]) for source in range(num_sources)]
-    return replace(metrics, source_losses=tuple(source_losses))
-
-
-def _mean(values: Tensor) -> float | None:
-    return fmean(values.tolist()) if len(values) else None
+    by_source = [losses[sources == source].tolist() for source in range(num_sources)]
+    return ValidationMetrics(loss, tuple(fmean(values) if values else None for values in by_source))

@@ -17,10 +17,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from sentinel_market.engine.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, ObjectiveName
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED, Sequences
-from sentinel_market.engine.values.completions import Prompts
 
 _RAMP_STEPS: Final = 4
 """The warm-up steps of each update. Without them, a fresh AdamW moves every weight by the full learning rate."""
@@ -38,14 +36,12 @@ class Microbatch:
         activation: Shape [B, T, D], from the previous stage. The first stage has none.
         output_gradient: Shape [B, T, D], from the next stage. The last stage has none. If another stage lacks
             it, that stage runs only its forward pass.
-        advantages: fp32, shape [B], if the rows end with sampled completions.
     """
 
     tokens: Tensor
     targets: Tensor
     activation: Tensor | None = None
     output_gradient: Tensor | None = None
-    advantages: Tensor | None = None
 
 
 @dataclass(frozen=True)
@@ -68,7 +64,7 @@ class LocalSteps:
         sequences = Sequences(self.tokens, self.targets)
         for start in range(0, len(sequences), config.batch_size):
             rows = list(range(start, start + config.batch_size))
-            yield make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
+            yield make_batch(sequences, rows, config.microbatch_size)
 
     def read_row(self, index: int) -> tuple[Tensor, Tensor]:
         """Return the tokens and the targets of a row: int32, shape [T] each."""
@@ -93,18 +89,14 @@ class LocalSteps:
 class Batch:
     """The microbatches of a step, or some of them. The loss is a mean over the `num_targets` of the whole step.
 
-    A step that samples has only `prompts`. Its microbatches follow from the completions, and are never published.
     An update of several steps has only `local_steps`.
 
     Attributes:
-        reference_adapter: `Corpus.reference_adapter`. It is in the batch, so that a step replays without the corpus.
         loss_sources: In the validation batch of a mixture, the source of each loss: int64, shape [num_targets].
     """
 
     microbatches: tuple[Microbatch, ...]
     num_targets: int
-    prompts: Prompts | None = None
-    reference_adapter: Tensor | None = None
     local_steps: LocalSteps | None = None
     loss_sources: Tensor | None = None
 
@@ -144,9 +136,7 @@ def order_rows(
     return rows
 
 
-def make_batch(
-    sequences: Sequences, rows: list[int], microbatch_size: int, *, objective: ObjectiveName = DEFAULT_OBJECTIVE
-) -> Batch:
+def make_batch(sequences: Sequences, rows: list[int], microbatch_size: int) -> Batch:
     """Split these rows into microbatches. Each is cut after its last target, which removes needless padding."""
     microbatches = []
     num_targets = 0
@@ -155,14 +145,12 @@ def make_batch(
         target_columns = (targets != IGNORED).nonzero()[:, 1]
         length = int(target_columns.max()) + 1
         microbatches.append(Microbatch(tokens[:, :length].contiguous(), targets[:, :length].contiguous()))
-        num_targets += count_targets(targets, objective)
+        num_targets += count_targets(targets)
     return Batch(tuple(microbatches), num_targets)
 
 
-def count_targets(targets: Tensor, objective: ObjectiveName) -> int:
-    """Return the number of losses of these targets (int64, shape [B, T]): one for each pair or each target token."""
-    if OBJECTIVES[objective].uses_pairs:
-        return len(targets)
+def count_targets(targets: Tensor) -> int:
+    """Return how many of these targets (integers of any shape) have a loss."""
     return int((targets != IGNORED).sum())
 
 

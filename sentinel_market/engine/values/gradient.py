@@ -21,8 +21,7 @@ class MicrobatchOutput:
     `activation` and `input_gradient` are fp32 when a `Stage` returns them, and are encoded in an `Update`.
 
     Attributes:
-        losses: Shape [n], in nats, one for each target. Only the last stage has them. For preference pairs the shape
-            is [n, 3]: the loss, the chosen reward and the rejected reward. So the rewards are signed and audited too.
+        losses: Shape [n], in nats, one for each target. Only the last stage has them.
         activation: Shape [B, T, D], for the next stage.
         input_gradient: Shape [B, T, D], for the previous stage.
     """
@@ -30,11 +29,6 @@ class MicrobatchOutput:
     losses: Tensor | None = None
     activation: Tensor | None = None
     input_gradient: Tensor | None = None
-
-
-def drop_rewards(losses: Tensor) -> Tensor:
-    """Return `MicrobatchOutput.losses` without the rewards of preference pairs: shape [n]."""
-    return losses[:, 0] if losses.ndim == 2 else losses
 
 
 def present_tensors(item: Microbatch | MicrobatchOutput) -> dict[str, Tensor]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.estimates.fitting import expected_workload, find_streaming, fit_workload, keeps_most_layers
+from sentinel_market.estimates.fitting import find_streaming, fit_workload, keeps_most_layers
 from sentinel_market.estimates.hardware import MAX_RATE
 from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan, keep_layers
 from sentinel_market.node.estimates.memory import list_memory_plans
@@ -91,20 +91,15 @@ def with_kept_layers(spec: JobSpec, workload: JobWorkload) -> JobWorkload:
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a step keeps a worker busy, with its waits for the verifiers and the submitter's answers.
+    """Return how long a step keeps a worker busy, with its waits for the verifiers.
 
     The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
     spec = machine.choose_class(spec)
-    slowest = workload_on(spec, machine)
-    expected = expected_workload(slowest)
-    # `rounds.audit_seconds` is the worst case. Assume that a teacher-forced pass saves the verifier as much time as it
-    # would save this machine.
-    saved = slowest.update_audit_seconds(spec.training) - expected.update_audit_seconds(spec.training)
     workload = replace(
-        expected,
+        workload_on(spec, machine),
         verifier=machine.model_copy(update=UNLIMITED_LINK | {"disk_speed": MAX_RATE}),
-        min_audit_seconds=max(0, spec.rounds.audit_seconds - saved) / spec.training.local_steps,
+        min_audit_seconds=spec.rounds.audit_seconds / spec.training.local_steps,
     )
     workload = with_kept_layers(spec, workload)
     return max(MIN_STEP_SECONDS, workload.working_seconds(spec) / workload.count_worker_steps(spec))
@@ -125,7 +120,7 @@ def verifier_start_seconds(spec: JobSpec, machine: Machine) -> float:
 
 def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
     seconds_between_steps = planned_step_seconds(spec) / spec.round_kind.priced_replicas()
-    workload = expected_workload(workload_on(spec, machine))
+    workload = workload_on(spec, machine)
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.validation_seconds(spec)
     settling = VERIFIER_PRESENCE * settling_seconds(spec)

@@ -170,7 +170,7 @@ class SwarmWorkload(JobWorkload):
             slowest_seconds = self.update_seconds(batch_size, bits, self.local_steps / min(self.paces))
             delivering = min(delivering, slowest_seconds)
         recording = max(self.record_seconds(batch_size, bits), spec.rounds.record_seconds)
-        return self.count_rounds(spec) * (delivering + spec.rounds.reply_seconds + recording)
+        return self.count_rounds(spec) * (delivering + recording)
 
     def sample_seconds(self, spec: JobSpec) -> float:
         """Return the mean time to replay a sample, with all stages. Each worker has equally many samples."""

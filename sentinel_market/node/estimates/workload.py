@@ -37,8 +37,6 @@ _BRIEF_SECONDS: Final = 30
 """A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """The round trips to pass a tensor on: its upload, its announcement and its download."""
-_ROUND_TRIPS_PER_QUESTION: Final = 4
-"""The round trips to upload and post a question, and to find and download its answer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,7 +155,7 @@ class JobWorkload(Workload):
     def validation_seconds(self, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:
         """Return how long a verifier needs for one validation loss, or for a part with at most `max_sequences`."""
         training = replace(spec.training, eval_sequences=min(max_sequences, spec.training.eval_sequences))
-        return self.evaluation_seconds(training, self.verifier, stage_seconds=self.audit_seconds(training.batch_size))
+        return self.evaluation_seconds(training, stage_seconds=self.audit_seconds(training.batch_size))
 
     def can_evaluate_in_time(self, spec: JobSpec) -> bool:
         """Return whether a part of an evaluation is brief, or takes at most as long as the audits of two steps."""
@@ -186,10 +184,9 @@ class JobWorkload(Workload):
     # The whole job.
 
     def stepping_seconds(self, spec: JobSpec) -> float:
-        """Return how long the workers need for all steps, answers and records, if they never wait for an audit."""
+        """Return how long the workers need for all steps and records, if they never wait for an audit."""
         training = spec.training
-        waiting = spec.rounds.reply_seconds + spec.rounds.record_seconds
-        return training.steps * (self.step_seconds(training.batch_size, training.bits) + waiting)
+        return training.steps * (self.step_seconds(training.batch_size, training.bits) + spec.rounds.record_seconds)
 
     def count_worker_steps(self, spec: JobSpec) -> float:
         """Return how many steps the worker does in the whole job."""
@@ -219,9 +216,6 @@ class JobWorkload(Workload):
         return audits + self.checkpoint_seconds() + self.validation_seconds(spec)
 
     def _replay_seconds(self, batch_size: int) -> float:
-        if self.sampling and self.has_forced_pass:
-            passes = (self.num_passes + 1) * self.pass_seconds(batch_size, self.verifier)
-            return passes + self.rereading_seconds(batch_size, self.verifier)
         return self.compute_seconds(batch_size, self.verifier)
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:
@@ -238,8 +232,6 @@ class JobWorkload(Workload):
         latency = num_tensors * self.worker.round_trip_ms / 1000
         sending = max(self._sending_seconds(batch_size), latency)
         busy = max(self.compute_seconds(batch_size), loading_seconds(self.streaming), sending)
-        if self.sampling is not None:
-            busy += (1 + self.sampling.max_turns) * _ROUND_TRIPS_PER_QUESTION * self.worker.round_trip_ms / 1000
         return busy + self.bubble_seconds(batch_size)
 
     def _sending_seconds(self, batch_size: int) -> float:
@@ -271,7 +263,6 @@ def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass, nu
         "uplink": sorted(machine.uplink for machine in machines)[num_skipped],
         "max_downlink": sorted(map(downlink, machines))[num_skipped],
         "round_trip_ms": sorted((machine.round_trip_ms for machine in machines), reverse=True)[num_skipped],
-        "graphs_failed": sum(machine.graphs_failed for machine in machines) > num_skipped,
         "disk_speed": sorted(machine.disk_speed for machine in machines)[num_skipped],
     }
     return slowest.model_copy(update=worst)
@@ -284,7 +275,7 @@ def evaluation_part_size(spec: JobSpec) -> int:
     last until the next evaluation is due. A part consists of whole passes, so its size does not affect the result.
     """
     training = spec.training
-    pass_size = training.batch_size if training.sampling else training.microbatch_size
+    pass_size = training.microbatch_size
     num_parts = max(1, min(training.eval_steps, training.steps) // spec.parallelism.replicas)
     min_passes = math.ceil(training.eval_sequences / (num_parts * pass_size))
     return pass_size * max(1, min_passes, training.batch_size // pass_size)

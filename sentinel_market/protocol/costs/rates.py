@@ -26,9 +26,9 @@ VERIFIER_ACCEPTED_PERCENT: Final = 80
 
 
 def planned_step_seconds(spec: JobSpec) -> float:
-    """Return the time of a worker's step that the job's timeout implies, with the waits for answers and a record."""
+    """Return the time of a worker's step that the job's timeout implies, with the wait for a record."""
     rounds = spec.rounds
-    waiting = rounds.reply_seconds + rounds.record_seconds / spec.usual_update_steps
+    waiting = rounds.record_seconds / spec.usual_update_steps
     return rounds.step_seconds / STEP_TIMEOUT_FACTOR + waiting
 
 

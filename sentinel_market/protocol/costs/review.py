@@ -149,8 +149,6 @@ def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
         mean_length=min(spec.data.mean_length or seq_len, seq_len),
         hardware=machine,
         precision=training.precision,
-        objective=training.objective,
-        uses_reference_model=training.uses_reference_model,
         microbatch_size=training.batch_size,
         local_steps=training.local_steps,
         inner_optimizer=training.optimizer,

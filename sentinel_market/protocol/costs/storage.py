@@ -1,7 +1,7 @@
 """The storage plan of a job at the coordinator. The storage fee pays for it, and the quotas enforce it.
 
 The plan has room for the slowest workers that accept the job, for a single staffed replica, and for several drops.
-Without `keep_history`, only its messages and exchanges grow with the steps. A later checkpoint replaces other blobs.
+Without `keep_history`, only its messages grow with the steps. A later checkpoint replaces other blobs.
 Sizes are in bytes. All functions are pure, and need no torch.
 """
 
@@ -13,7 +13,6 @@ from typing import Final
 
 from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import ParallelismSection, shard_rows
-from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
@@ -45,10 +44,6 @@ _VERIFIER_MESSAGE_BYTES: Final = 8192
 """A verifier's messages have at most this mean size. The allowance also covers its manifests."""
 _VOTE_SLOT_BYTES: Final = 512
 """The bytes that each slot adds to a verifier's votes in one round."""
-_JSON_TOKEN_BYTES: Final = 8
-"""A question or an answer has at most this much for a token id and its comma."""
-_JSON_SCORES_BYTES: Final = 256
-"""An answer has at most this much for the scores of an episode."""
 _TOKEN_BYTES: Final = 20
 """Evidence has this much for each position of a sequence: the token, its target and its losses."""
 
@@ -80,7 +75,6 @@ class StoragePlan:
         workers: The total of all honest workers, which the fee pays for.
         verifier: The limit for each verifier.
         takeover: A verifier's limit grows by this much whenever a slot is claimed again, which no plan can foresee.
-        lost_answers: The submitter's limit grows by this much too, because a lease's steps may never be paid.
     """
 
     submitter: Usage
@@ -88,7 +82,6 @@ class StoragePlan:
     workers: Usage
     verifier: Usage
     takeover: Usage
-    lost_answers: Usage = Usage(0)
 
     def total(self, num_verifiers: int) -> Usage:
         """Return the sum over all parties."""
@@ -132,38 +125,13 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         # A sample of each slot may fail. All reports of a stage and a class share one blob for the qualifying step.
         num_evidence_steps = num_slots + min(num_replicas, spec.parallelism.stages * len(spec.classes))
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
-    # A verifier asks about the validation rows, and may repeat the questions of any step, also of a late one.
-    training = spec.training
-    batches_per_evaluation = math.ceil(training.eval_sequences / training.batch_size)
-    num_batches = 2 * training.steps + count_evaluations(training) * batches_per_evaluation
-    exchanges = _plan_exchange(spec) * num_batches
     return StoragePlan(
-        submitter=restored + Usage(sharded_bytes(spec) + spec.tokenizer_bytes) + exchanges,
+        submitter=restored + Usage(sharded_bytes(spec) + spec.tokenizer_bytes),
         worker=_plan_slot(spec, num_updates),
         workers=_plan_slot(spec, math.ceil(num_updates / num_replicas)) * num_slots,
-        verifier=verifier + exchanges,
-        takeover=takeover + _plan_exchange(spec),
-        lost_answers=_plan_exchange(spec) * (max_unrecorded_steps(spec) + 1),
+        verifier=verifier,
+        takeover=takeover,
     )
-
-
-def max_exchange_blob_bytes(spec: JobSpec) -> int:
-    """Return the size limit of the blob of a question or an answer."""
-    training = spec.training
-    assert training.sampling is not None
-    episode_bytes = _JSON_TOKEN_BYTES * training.sampling.max_tokens + _JSON_SCORES_BYTES
-    return training.batch_size * episode_bytes + MIN_BLOB_BYTES
-
-
-def _plan_exchange(spec: JobSpec) -> Usage:
-    """Return the storage of one batch's questions, or of their refusals and answers. It is 0 without sampling."""
-    sampling = spec.training.sampling
-    if sampling is None:
-        return Usage(0)
-    max_questions = 1 + min(sampling.max_turns, sampling.max_tokens)
-    turns = Usage(MIN_BLOB_BYTES + MESSAGE_BYTES, messages=2) * max_questions
-    # Each token is sent once, which adds up to one full blob. The second is for last replies that exceed `max_tokens`.
-    return turns + Usage(2 * max_exchange_blob_bytes(spec))
 
 
 def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
@@ -181,7 +149,7 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     num_messages = sent * (1 + count_neighbours(spec.parallelism) * spec.training.batch_size)
     # Activations are deleted once their step's record is confirmed, so at most two windows of them are stored.
     blob_bytes = spec.data.size + kept_bytes + 2 * window * _sent_tensor_bytes(spec)
-    return Usage(blob_bytes + num_messages * MESSAGE_BYTES, num_messages) + _plan_exchange(spec) * sent
+    return Usage(blob_bytes + num_messages * MESSAGE_BYTES, num_messages)
 
 
 def sharded_bytes(spec: JobSpec) -> int:
@@ -324,7 +292,7 @@ def find_storage_excess(
     num_slots = spec.num_slots
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint and uploads_start else 0)
     stage_checkpoint = checkpoint_bytes(spec, spec.parallelism.stages)
-    # A step's evidence holds its gradient, losses, completions and activations, so it bounds every blob of a worker.
+    # A step's evidence holds its gradient, losses and activations, so it bounds every blob of a worker.
     largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))
     # The workers' half has at most three shares for each slot, and the other half one share for each party.
     workers = plan.workers * 3
@@ -381,10 +349,10 @@ def _tensor_bytes(spec: JobSpec, *, stages: int, bits: int) -> int:
 
 
 def _update_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on the blob of one update: its gradient, and its losses or its completions."""
+    """Return an upper bound on the blob of one update: its gradient and its losses."""
     training = spec.training
     gradient = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=training.bits + 1)  # One bit is for scales.
-    sequence_bytes = training.published_bytes(spec.model.seq_len) + 256
+    sequence_bytes = 4 * spec.model.seq_len + 256  # Each position has a loss in fp32.
     step_loss_bytes = 4 * training.local_steps  # Each local step adds one loss in fp32.
     return gradient + training.batch_size * sequence_bytes + step_loss_bytes
 
@@ -404,8 +372,7 @@ def _sent_tensor_bytes(spec: JobSpec) -> int:
 def _step_evidence_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the evidence of one update, with the tensors that its stage has sent and received."""
     training = spec.training
-    # The evidence has the weights in fp32, and the quantized gradient. A reference model may add an adapter.
-    num_vectors = 2 if training.uses_reference_model else 1
-    vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors + training.bits + 1)
+    # The evidence has the weights in fp32, and the quantized gradient.
+    vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 + training.bits + 1)
     rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)
     return vectors + rows + 2 * _sent_tensor_bytes(spec)

@@ -3,7 +3,7 @@
 1. `planner` makes one plan for each compute class, and takes the cheapest. `listings` ranks and checks the machines,
    and `verifiers` finds the verifiers that the job may have.
 2. `solo` has the defaults of a single replica, `swarm` those of several, and `defaults` the rules that they share.
-3. `pricing` sets the prices, the fees, the stake and the deadline. `trial` times the user's rewards for it.
+3. `pricing` sets the prices, the fees, the stake and the deadline.
 4. `summary` writes the text that the submitter reads.
 
 docs/reference/jobs.md has all rules in one table.

@@ -112,7 +112,6 @@ def plan_rounds(
         timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
         audit_seconds=min(max_wait, int(workload.update_audit_seconds(training))),
         record_seconds=min(max_wait, math.ceil(workload.record_seconds(training.batch_size, training.bits))),
-        reply_seconds=options.reply_seconds or 0,
         checkpoint_steps=checkpoint_steps,
         keep_history=options.keep_history,
     )

@@ -14,7 +14,6 @@ from typing import Final
 
 from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
 from sentinel_market.engine.stages.checks import require_portable
-from sentinel_market.estimates.fitting import expected_workload
 from sentinel_market.node.estimates.judges import require_judges
 from sentinel_market.node.estimates.machines import job_workload, with_kept_layers, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
@@ -272,10 +271,9 @@ def _draft_plans(
         paces = tuple(workload.compute_seconds(size) / own for own in seconds)
         return replace(workload, chain_seconds=sizing_workload.chain_seconds, paces=paces)
 
-    machines = [item.machine for item in workers + verifiers]
-    for draft in draft_specs(sizing_workload, request.options, machines, write=write_spec, fit=fit):
+    for draft in draft_specs(sizing_workload, request.options, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if sizing_workload.is_swarm else solo.add_rounds
-        spec = add_rounds(fit(draft), draft, replace(request.options, reply_seconds=request.reply_seconds))
+        spec = add_rounds(fit(draft), draft, request.options)
         if len(classes) > 1:
             spec = _add_portable_class(spec, classes[1], verifier)
         spec = spec.checked()
@@ -284,7 +282,7 @@ def _draft_plans(
         upper_median = len(able) // 2  # The two differ for an even number of workers.
         medians = able[lower_median : upper_median + 1]
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
-        workload = replace(with_kept_layers(spec, expected_workload(fit(spec))), max_steps=max_steps)
+        workload = replace(with_kept_layers(spec, fit(spec)), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         if sizing_workload.is_swarm:
             plan = swarm.without_outliers(request, plan)

@@ -22,17 +22,14 @@ from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, requi
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.submitter.quoting.summary import TOOL_RISK, describe_job
-from sentinel_market.submitter.quoting.trial import measure_reply_seconds
+from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.submitter.tokenizer import pack_tokenizer
-from sentinel_market.train.options import given_or
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.hyperparameters import check_precision
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.summary import summarize
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _STARTUP_SECONDS: Final = 30
@@ -124,8 +121,7 @@ def make_quote(
             may find a newer checkpoint.
 
     Raises:
-        UserError: No machines that are online can take the job, an option is outside the network's bounds, or the
-            user's code fails.
+        UserError: No machines that are online can take the job, or an option is outside the network's bounds.
     """
     model = run.request.model
     restriction = hub_restriction(model)
@@ -135,11 +131,6 @@ def make_quote(
     if earlier:
         request = replace(request, absent_verifiers=earlier.absent, uploads_start=bool(earlier.blobs))
     options = request.options
-    if run.environment and run.environment.spec.schemas and not (options.allowed_workers or options.open_tools):
-        raise ConfigError(f"{TOOL_RISK}; trust some with --allow-workers, or add --open-tools if any call is safe")
-    if request.sampling:
-        measured_seconds = measure_reply_seconds(run, request.sampling)
-        request = replace(request, reply_seconds=given_or(options.reply_seconds, measured_seconds))
     plan = plan_job(request)
     tokenizer = pack_tokenizer(model, run.source) if options.crowdfund else b""
     if tokenizer:
@@ -194,8 +185,6 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None, derived: Collection[
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
     settings |= dict.fromkeys(derived)
-    if run.environment:  # Only the names of the code count, so that corrected code answers the same job.
-        settings["environment"] = str(run.environment.spec)
     content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 

@@ -96,14 +96,12 @@ class JobRequest(TrainRequest):
 
     Attributes:
         absent_verifiers: The verifiers that have failed the earlier job. They are chosen only if no other can serve.
-        reply_seconds: See `RoundsSection`. It comes from the option, or from timing the user's code.
         uploads_start: Whether this machine has to upload the starting checkpoint, if the job has one.
     """
 
     options: Options
     market: MarketState
     absent_verifiers: tuple[str, ...] = ()
-    reply_seconds: int = 0
     uploads_start: bool = True
 
 

@@ -44,7 +44,7 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
     still ends with one audit, which makes skipping steps unprofitable.
     """
     training = spec.training
-    step_seconds = workload.step_seconds(training.batch_size, training.bits) + (options.reply_seconds or 0)
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
 
     def make(steps: int, num_audits: int) -> JobSpec:
         steps = options.round_steps or max(1, steps)

@@ -19,7 +19,6 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, Marke
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration, format_gigabytes
 
-TOOL_RISK: Final = "workers choose what your tools are called with on this machine, before any audit"
 _EFFICIENT_SHARE: Final = 0.5
 """If the workers compute for less than this share of the time, the quote names their longest wait."""
 
@@ -57,15 +56,6 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         topics["Workers"].append("Each takes the faster class that it has, and no local run has the bits of a mix.")
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")
-    sampling = spec.training.sampling
-    if sampling:
-        topics["Data"].append("They get prompts, episodes and scores. Your code and the other columns stay private.")
-        topics["Time"].append(
-            "The job trains only while this command or `sentinel job watch` runs its rewards. "
-            f"The price includes {spec.rounds.reply_seconds} s of waiting for them in each step (--reply-seconds)."
-        )
-        if sampling.environment and sampling.environment.schemas:
-            topics["Workers"].append(f"Note that {TOOL_RISK}.")
     if spec.data.shards:
         topics["Data"].append("Its shards are uploaded while the job trains, so keep this command running.")
     if spec.is_swarm:
@@ -111,8 +101,7 @@ def _name_longest_wait(plan: JobPlan) -> str:
         "the optimizer or other stages (see --batch-size)": with_optimizer - with_streaming,
         "their links (see --bits)": with_link - with_optimizer,
         "the merge and the record of each round (see --local-steps)": with_records - with_link,
-        "your rewards and tools (see --reply-seconds)": spec.rounds.reply_seconds,
-        "the verifiers' audits, evaluations and transfers": with_checks - with_records - spec.rounds.reply_seconds,
+        "the verifiers' audits, evaluations and transfers": with_checks - with_records,
     }
     return max(waits, key=lambda cause: waits[cause])
 

@@ -18,5 +18,4 @@ The result is a `Corpus` of `engine.corpus`. A large dataset passes these steps 
 `cache` keeps the tokens and the result for a restart. `estimate` scales a sample for a dry run.
 `mixing` interleaves several sources before step 6, up to a budget of tokens.
 `report` summarizes the data for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
-For GRPO, `prompts` chooses and packs the prompts.
 """

@@ -6,7 +6,19 @@ from sentinel_market.utils.errors import ConfigError
 
 
 class DropRowError(Exception):
-    """Skip one invalid row. The message is the reason that the user is shown."""
+    """Skip one invalid row. The message is the reason that the user is shown.
+
+    Attributes:
+        way_out: The advice if most rows are dropped for this reason, or "" if they must be corrected.
+    """
+
+    def __init__(self, reason: str, *, way_out: str = "") -> None:
+        super().__init__(reason)
+        self.way_out = way_out
+
+
+class ExcludeRowError(DropRowError):
+    """Skip a valid row, because the user has asked for that."""
 
 
 class RefuseDataError(Exception):

@@ -90,7 +90,7 @@ def estimate_data(
 def _scale_corpus(corpus: Corpus, report: DataReport) -> Corpus:
     """Grow a sample's corpus to the size in the report. Raises ConfigError if that does not fit in memory."""
     train = corpus.train
-    if report.tokens > BLOCK_TOKENS and not (report.pairs or report.prompts):
+    if report.tokens > BLOCK_TOKENS:
         num_shards = math.ceil((report.sequences - len(train)) / shard_rows(corpus.seq_len))
         placeholder_digest = "0" * 64
         sampled = torch.arange(shard_rows(corpus.seq_len)) % len(train)

@@ -74,14 +74,6 @@ def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, 
     return to_sequences(sequences, seq_len, padding_id)
 
 
-def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
-    """Put each preference pair (a chosen and a rejected answer) into a sequence of its own.
-
-    The pairs are shuffled, because the validation loss is measured only on the first sequences.
-    """
-    return to_sequences([group.documents for group in shuffled(groups, seed)], seq_len, padding_id)
-
-
 def to_sequences(sequences: list[list[Document]], seq_len: int, padding_id: int) -> Sequences:
     """Concatenate the documents of each sequence into tokens and next-token targets, shape [n, seq_len] each."""
     tokens = np.full((len(sequences), seq_len), padding_id, np.int32)

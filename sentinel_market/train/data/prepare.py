@@ -11,32 +11,24 @@ later blocks through them. The package's docstring lists the steps, and defines 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, dropwhile, groupby
+from itertools import chain, groupby
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-import torch
-
 from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
-from sentinel_market.engine.config.tool_format import ToolFormat
-from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences, mix_sequences
 from sentinel_market.engine.corpus.shards import TrainingRows, write_shards
-from sentinel_market.engine.corpus.vocabulary import NO_VOCABULARY
-from sentinel_market.train.data.loading.sources import (
-    Data,
-    get_data_name,
-)
+from sentinel_market.train.data import reading
+from sentinel_market.train.data.loading.sources import Data, get_data_name
 from sentinel_market.train.data.mixing import Stream, interleave
-from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents, shuffled
+from sentinel_market.train.data.packing import pack_documents, separate_documents, shuffled
 from sentinel_market.train.data.parsing.columns import ColumnMap
-from sentinel_market.train.data.parsing.reward_rows import as_json
-from sentinel_market.train.data.prompts import PromptTask
-from sentinel_market.train.data.reading import Source, Truncate, get_block_tokens, read_sources, take_block
+from sentinel_market.train.data.reading import Source, read_sources, take_block
 from sentinel_market.train.data.report import DataReport, Span
-from sentinel_market.train.data.settings import DataSettings, MixSettings, RowSettings, SequenceSettings, SplitSettings
+from sentinel_market.train.data.settings import DataSettings, MixSettings, SequenceSettings, SplitSettings
 from sentinel_market.train.data.splitting import (
     HeldOut,
     collect_prompts,
@@ -49,9 +41,8 @@ from sentinel_market.train.data.tokenization.documents import Document, Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow
 from sentinel_market.train.data.tokenization.template_option import make_saved_template
-from sentinel_market.train.data.tokenization.tools import detect_tool_format
 from sentinel_market.train.data.trained_rows import TrainedRows, encode_trained, save_trained
-from sentinel_market.train.data.truncation import choose_seq_len, cut_texts, drop_long_pairs, truncate_examples
+from sentinel_market.train.data.truncation import choose_seq_len, cut_texts
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -63,6 +54,8 @@ TEXT_PROMPT_LEN: Final = 16
 """A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt."""
 _MAX_TEXT_SAMPLES: Final = 1000
 """The limit on samples of plain text. No metric scores them, and only a few are shown."""
+_COUNTED_TARGETS: Final = 1 << 21
+"""Targets are counted in parts of this size, because a mask copies them and their indices."""
 _MAX_PRETRAINING_SEQ_LEN: Final = 8192
 """The limit on the default sequence length in pretraining.
 
@@ -81,7 +74,8 @@ class Sample:
     answer: str
     num_answer_tokens: int
     has_prompt: bool = True
-    row: RewardRow = field(default_factory=RewardRow)
+    num_later_answers: int = 0
+    """The answers that follow in the same chat. No metric scores them."""
 
 
 @dataclass(frozen=True)
@@ -93,16 +87,16 @@ class PreparedData:
         report: The statistics and warnings for the user.
         samples: All examples of the validation set and some of its texts, in random order.
         chat: Whether the prompts are in the format of the chat template.
+        target_counts: How often each token id is a target in the training set, including its shards.
         saved_template: The result's chat template, which has the system message and the arguments of most chats.
-        tool_format: How the template writes calls, if the model will answer prompts with tools.
     """
 
     corpus: Corpus
     report: DataReport
     samples: list[Sample]
     chat: bool
+    target_counts: Counter[int]
     saved_template: TemplateSource
-    tool_format: ToolFormat | None
 
 
 @dataclass(frozen=True)
@@ -135,8 +129,10 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
         ConfigError: The data or a setting cannot be used.
     """
     encoder = Encoder(tokenizer)
-    column_map = _parse_columns(settings.rows)
-    report = DataReport(pairs=column_map.pairs, prompts=column_map.prompts)
+    column_map = ColumnMap.parse(
+        settings.rows.mapping, prompt=settings.rows.prompt, completion=settings.rows.completion
+    )
+    report = DataReport()
 
     # Steps 1 to 3: load, parse and tokenize the first block of each source.
     sources = read_sources(
@@ -153,102 +149,57 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     for source in sources:
         first_rows += source.rows + source.validation_rows
 
-    # Step 4: choose the sequence length and the truncation. Each source applies `truncate` to the blocks that it reads.
+    # Step 4: choose the sequence length. Each source truncates the blocks that it reads.
     is_pretraining = settings.sequences.from_scratch and any(row.group.is_text for row in first_rows)
-    seq_len = _resolve_seq_len(first_rows, settings.sequences, settings.rows, is_pretraining=is_pretraining)
-    truncate = _choose_truncation(settings.rows, settings.sequences.max_seq_len, encoder)
+    seq_len = _resolve_seq_len(first_rows, settings.sequences, is_pretraining=is_pretraining)
+    lengths = replace(settings.sequences, seq_len=seq_len)
 
     # Step 5: split off the validation set. `mixture` is a lazy iterator over the training groups of all sources.
     keep_shares = bool(settings.mix.weights)
-    split = _split_sources(
-        sources, settings.split, truncate, seq_len=seq_len, keep_shares=keep_shares, seed=settings.seed, report=report
-    )
+    split = _split_sources(sources, settings.split, lengths, keep_shares=keep_shares, seed=settings.seed, report=report)
     mixture = interleave(split.train, keep_shares=keep_shares, tokens=settings.mix.tokens)
 
     # Step 6: pack. This consumes `mixture`, and so reads the rest of the data.
-    pack = _choose_packing(
-        settings.rows,
-        replace(settings.sequences, seq_len=seq_len),
-        fill=is_pretraining or bool(settings.mix.tokens),
-        seed=settings.seed,
-        padding_id=encoder.end_id,
-        reward_columns=report.reward_columns,
-    )
-    block_tokens = get_block_tokens(column_map)
-    first_block = take_block(mixture, block_tokens)  # It is kept for the example and the chat format below.
+    fill = is_pretraining or bool(settings.mix.tokens)
+    pack = _choose_packing(lengths, fill=fill, seed=settings.seed, padding_id=encoder.end_id)
+    first_block = take_block(mixture, reading.BLOCK_TOKENS)  # It is kept for the example and the chat format below.
     packer = _CorpusPacker(pack, split, report)
-    train = packer.pack_train(first_block, mixture, block_tokens, seq_len=seq_len, seed=settings.seed)
-    # A reader adds its rows and columns to the report only when it ends. Close those that the mixture left unfinished.
+    train = packer.pack_train(first_block, mixture, seq_len=seq_len, seed=settings.seed)
     for source in sources:
-        source.reader.close()
+        source.close()
     _require_mapped_columns(data, column_map, report)
-    corpus = packer.finish(train, task=settings.rows.task)
+    corpus = packer.finish(train)
 
     # Complete the report, and collect what evaluation and the result folder need.
     _report_sizes(report, split, settings.mix, corpus=corpus)
     _report_overlap(report, split, packer.trained_prompts)
-    _report_example(report, first_block[0], encoder)
+    report.example = _decode_spans(first_block[0].documents[-1], encoder)
     sample_groups = _untruncated(shuffled(split.validation, settings.seed), first_rows)
-    # The model generates answers to the validation prompts, and in GRPO also to the training prompts.
-    generation_groups = first_block + split.validation if column_map.prompts else split.validation
     chats = _list_chats(first_block)
     return PreparedData(
         corpus=corpus,
         report=report,
-        samples=make_samples(sample_groups, encoder, pairs=column_map.pairs),
+        samples=make_samples(sample_groups, encoder),
         chat=bool(chats),
-        tool_format=find_tool_format(generation_groups, encoder, column_map),
+        target_counts=packer.target_counts,
         saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
     )
 
 
-def _parse_columns(row_settings: RowSettings) -> ColumnMap:
-    column_map = ColumnMap.parse(
-        row_settings.mapping,
-        prompt=row_settings.prompt,
-        completion=row_settings.completion,
-        pairs=row_settings.pairs,
-        prompts=row_settings.task is not None,
-    )
-    if row_settings.task is None:
-        return column_map
-    return replace(
-        column_map, has_code=row_settings.task.sampling.has_code, environment=row_settings.task.sampling.environment
-    )
-
-
-def _resolve_seq_len(
-    first_rows: list[EncodedRow],
-    sequence_settings: SequenceSettings,
-    row_settings: RowSettings,
-    *,
-    is_pretraining: bool,
-) -> int:
+def _resolve_seq_len(first_rows: list[EncodedRow], sequence_settings: SequenceSettings, *, is_pretraining: bool) -> int:
     """Return the user's sequence length, or else one that suits the first rows of the data."""
     if sequence_settings.seq_len:
         return sequence_settings.seq_len
     if is_pretraining:
         return min(sequence_settings.max_seq_len, _MAX_PRETRAINING_SEQ_LEN)
-    seq_len = choose_seq_len(first_rows, sequence_settings.max_seq_len, pairs=row_settings.pairs)
-    if row_settings.task:
-        seq_len += row_settings.task.sampling.max_tokens
-    return min(seq_len, sequence_settings.max_seq_len)
-
-
-def _choose_truncation(row_settings: RowSettings, max_seq_len: int, encoder: Encoder) -> Truncate:
-    if row_settings.task:
-        return partial(row_settings.task.keep_gradable, encoder=encoder)
-    if row_settings.pairs:
-        return partial(drop_long_pairs, max_seq_len=max_seq_len)
-    return partial(truncate_examples, max_seq_len=max_seq_len)
+    return choose_seq_len(first_rows, sequence_settings.max_seq_len)
 
 
 def _split_sources(
     sources: list[Source],
     settings: SplitSettings,
-    truncate: Truncate,
+    lengths: SequenceSettings,
     *,
-    seq_len: int,
     keep_shares: bool,
     seed: int,
     report: DataReport,
@@ -264,11 +215,11 @@ def _split_sources(
     # `interleave` does not say where a group is from, so each group's source is remembered by its fingerprints.
     source_indices: dict[tuple[bytes, ...], int] = {}
     for index, source in enumerate(sources):
-        source_validation = source.split(truncate, seq_len, earlier, seed=seed, shared_prompts=shared_prompts)
+        source_validation = source.split(lengths, earlier, seed=seed, shared_prompts=shared_prompts)
         for group in source_validation:
             source_indices[group.fingerprints] = index
         if source_validation:
-            read_validation = partial(cut_texts, source_validation, seq_len)
+            read_validation = partial(cut_texts, source_validation, lengths.seq_len)
             validation_streams.append(Stream(source.validation_from, read_validation, source.share))
     if len(sources) > 1:
         report.validation_from = ", ".join(stream.name for stream in validation_streams)
@@ -288,7 +239,7 @@ def _split_sources(
 
     train_streams = []
     for source in sources:
-        read_epoch = partial(source.read_epoch, truncate, seq_len, held_out, earlier)
+        read_epoch = partial(source.read_epoch, lengths, held_out, earlier)
         train_streams.append(Stream(source.name, read_epoch, source.share))
     return _Split(
         train=train_streams,
@@ -299,28 +250,11 @@ def _split_sources(
     )
 
 
-def _choose_packing(
-    row_settings: RowSettings,
-    sequence_settings: SequenceSettings,
-    *,
-    fill: bool,
-    seed: int,
-    padding_id: int,
-    reward_columns: set[str],
-) -> _Pack:
+def _choose_packing(settings: SequenceSettings, *, fill: bool, seed: int, padding_id: int) -> _Pack:
     """Return the function that turns groups into sequences. `pack_documents` explains `fill`."""
-    seq_len = sequence_settings.seq_len
-
-    def pack(groups: list[DocumentGroup]) -> Sequences:
-        if row_settings.task:
-            return row_settings.task.pack(groups, seq_len, seed, columns=reward_columns)
-        if row_settings.pairs:
-            return pack_pairs(groups, seq_len, seed=seed, padding_id=padding_id)
-        if sequence_settings.packing:
-            return pack_documents(groups, seq_len, seed=seed, padding_id=padding_id, fill=fill)
-        return separate_documents(groups, seq_len, seed=seed, padding_id=padding_id)
-
-    return pack
+    if settings.packing:
+        return partial(pack_documents, seq_len=settings.seq_len, seed=seed, padding_id=padding_id, fill=fill)
+    return partial(separate_documents, seq_len=settings.seq_len, seed=seed, padding_id=padding_id)
 
 
 class _CorpusPacker:
@@ -328,10 +262,12 @@ class _CorpusPacker:
 
     Attributes:
         trained_prompts: The hashes of the validation prompts that are in a packed block, or in an earlier stage.
+        target_counts: How often each token id is a target in the packed blocks.
     """
 
     def __init__(self, pack: _Pack, split: _Split, report: DataReport) -> None:
         self.trained_prompts = set(split.earlier_prompts)
+        self.target_counts: Counter[int] = Counter()
         self._validation_prompts = collect_prompts(split.validation)
         self._pack = pack
         self._split = split
@@ -339,13 +275,7 @@ class _CorpusPacker:
         self._trained_blocks: list[bytes] = []
 
     def pack_train(
-        self,
-        first_block: list[DocumentGroup],
-        rest: Iterator[DocumentGroup],
-        block_tokens: float,
-        *,
-        seq_len: int,
-        seed: int,
+        self, first_block: list[DocumentGroup], rest: Iterator[DocumentGroup], *, seq_len: int, seed: int
     ) -> TrainingRows:
         """Return the shards, and the sequences that stay in memory. One block needs no shards."""
         next_group = next(rest, None)
@@ -355,19 +285,18 @@ class _CorpusPacker:
 
         def pack_blocks() -> Iterator[Sequences]:
             yield self._pack_block(first_block)
-            while block := take_block(later_groups, block_tokens):
+            while block := take_block(later_groups, reading.BLOCK_TOKENS):
                 yield self._pack_block(block)
                 del block  # Free its memory before the next block is read.
 
         return write_shards(pack_blocks(), seq_len, seed=seed)
 
-    def finish(self, train: TrainingRows, *, task: PromptTask | None) -> Corpus:
+    def finish(self, train: TrainingRows) -> Corpus:
         """Pack the validation set, and return the corpus."""
         split = self._split
-        vocabulary = task.vocabulary if task else NO_VOCABULARY
         validation = self._pack(split.validation)
-        corpus = Corpus(train.unsharded, validation, vocabulary, shards=train.shards, shard_bytes=train.shard_bytes)
-        if 1 < len(split.validation_by_source) <= MAX_SOURCE_CURVES and not task:
+        corpus = Corpus(train.unsharded, validation, shards=train.shards, shard_bytes=train.shard_bytes)
+        if 1 < len(split.validation_by_source) <= MAX_SOURCE_CURVES:
             # Each source gets validation sequences of its own, and so a loss of its own.
             parts = [self._pack(groups) for groups in split.validation_by_source]
             mixed, validation_sources = mix_sequences(parts)
@@ -383,8 +312,21 @@ class _CorpusPacker:
         self._trained_blocks.append(encode_trained(groups))
         self.trained_prompts |= collect_prompts(groups) & self._validation_prompts
         report.tokens += count_tokens(groups)
-        report.trained_tokens += int(torch.count_nonzero(sequences.targets != IGNORED))
+        self.target_counts += _count_targets(sequences)
+        report.trained_tokens = self.target_counts.total()
         return sequences
+
+
+def _count_targets(sequences: Sequences) -> Counter[int]:
+    """Return how often each token id is a target."""
+    target_counts: Counter[int] = Counter()
+    targets = sequences.targets.flatten()
+    for start in range(0, len(targets), _COUNTED_TARGETS):
+        part = targets[start : start + _COUNTED_TARGETS]
+        counts = part[part != IGNORED].bincount()
+        tokens = counts.nonzero().flatten()
+        target_counts.update(dict(zip(tokens.tolist(), counts[tokens].tolist(), strict=True)))
+    return target_counts
 
 
 def _require_mapped_columns(data: Data, column_map: ColumnMap, report: DataReport) -> None:
@@ -427,41 +369,6 @@ def _list_chats(groups: list[DocumentGroup]) -> list[Document]:
     return chats
 
 
-def find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: ColumnMap) -> ToolFormat | None:
-    """Return the format of the calls that can answer these prompts, if they have tools. Raises ConfigError."""
-    chats = [group.documents[0] for group in groups]
-    tools = {}
-    for chat in chats:
-        for tool in chat.tools:
-            tools[tool["function"]["name"]] = tool
-    if not (tools or column_map.environment):
-        return None
-    arguments = dict(chats[0].template_kwargs)
-    if column_map.environment and any(chat.template_kwargs != arguments for chat in chats):
-        raise ConfigError("the rows differ in chat_template_kwargs, which all episodes share; make them equal")
-    try:
-        return detect_tool_format(encoder, list(tools.values()), arguments)
-    except ConfigError:
-        if column_map.prompts:
-            raise
-        return None  # SFT and DPO can learn any format. Their metrics then get the calls as text.
-
-
-def _report_example(report: DataReport, group: DocumentGroup, encoder: Encoder) -> None:
-    """Show a group in the report, as the model reads it."""
-    if report.pairs:
-        chosen, rejected = group.documents
-        report.example = _decode_spans(chosen, encoder)
-        # The prompt is shown only once, with the chosen side.
-        rejected_answer = dropwhile(lambda span: not span.learned, _decode_spans(rejected, encoder))
-        report.rejected_example = list(rejected_answer)
-        return
-    document = group.documents[-1]
-    report.example = _decode_spans(document, encoder)
-    if report.prompts:
-        report.example[-1] = Span(" | ".join(document.row.references), learned=True)
-
-
 def _decode_spans(document: Document, encoder: Encoder) -> list[Span]:
     """Return the text of a document, divided where the loss begins or ends."""
     ids = document.ids.tolist()
@@ -487,12 +394,9 @@ def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[Do
     return untruncated
 
 
-def make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
+def make_samples(groups: list[DocumentGroup], encoder: Encoder) -> list[Sample]:
     """Return the prompts and the reference answers of all examples, and of the first 1,000 plain texts."""
-    if pairs:
-        documents = [group.documents[0] for group in groups]  # These are the chosen sides.
-    else:
-        documents = [document for group in groups for document in group.documents]
+    documents = [document for group in groups for document in group.documents]
     samples = []
     num_texts = 0
     for document in documents:
@@ -500,8 +404,7 @@ def make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) 
         num_texts += is_text
         if not is_text or num_texts <= _MAX_TEXT_SAMPLES:
             samples.append(_make_sample(document, encoder))
-    columns = {name for sample in samples for name in sample.row.columns}
-    return [replace(sample, row=sample.row.with_columns(columns)) for sample in samples]
+    return samples
 
 
 def _make_sample(document: Document, encoder: Encoder) -> Sample:
@@ -512,12 +415,15 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     start = learned.index(True, 1) if document.has_prompt else min(TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
     answer_ids = ids[start : learned.index(False, start)]
-    response = encoder.read_response(ids[:start], answer_ids)
-    answer = document.row.references[0] if document.row.references else response.answer
+    answer = encoder.read_response(ids[:start], answer_ids).answer
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
     num_answer_tokens = len(answer_ids) - 1  # This counts the reasoning, but not the end token.
-    references = document.row.references or (answer,)
-    row = replace(document.row, prompt=document.row.prompt or prompt, references=references)
-    row = replace(row, columns=as_json(row.columns))
-    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt, row)
+    return Sample(
+        ids[:start],
+        document.question or prompt,
+        answer,
+        num_answer_tokens,
+        has_prompt=document.has_prompt,
+        num_later_answers=max(document.num_answers - 1, 0),
+    )

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+import os
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -13,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from sentinel_market.engine.config.spec import PPM
 from sentinel_market.train.data.cache import TokenCache, find_folder
@@ -22,13 +23,14 @@ from sentinel_market.train.data.loading.sources import (
     Data,
     DataFile,
     DataSource,
+    Split,
     get_data_name,
     open_sources,
     require_no_validation_file,
 )
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.data.settings import MixSettings
+from sentinel_market.train.data.settings import MixSettings, SequenceSettings
 from sentinel_market.train.data.splitting import (
     DEFAULT_VALIDATION_PPM,
     HeldOut,
@@ -44,7 +46,7 @@ from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.trained_rows import TrainedRows
-from sentinel_market.train.data.truncation import cut_texts
+from sentinel_market.train.data.truncation import cut_texts, truncate_examples
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -62,14 +64,10 @@ The validation set is split off that block.
 _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
 
+_UNUSED_TEST: Final = "which stays unused for `sentinel evaluate` unless --validation names it"
+_OTHER_VALIDATION: Final = "pass other data or a fraction to --validation"
+
 _Row = TypeVar("_Row", EncodedRow, DocumentGroup)
-
-
-class Truncate(Protocol):
-    """Step 4 of the data pipeline, for the rows of one objective."""
-
-    def __call__(self, name: str, rows: list[EncodedRow], seq_len: int, *, report: DataReport) -> list[DocumentGroup]:
-        """Return the groups that fit the sequence length. Raises ConfigError if no row of the data `name` is left."""
 
 
 class Source:
@@ -77,7 +75,6 @@ class Source:
 
     Attributes:
         share: Its share of the tokens, from 0 to 1.
-        reader: The generator of the remaining rows. Close it to add its statistics to the report.
         rows: The training rows of the first block.
         validation_rows: Its separate validation set, if it has one.
         validation_from: The name of that set, or else of the source.
@@ -98,23 +95,22 @@ class Source:
         report.left_out += files.left_out
         self._encode = partial(encode_files, files.name, column_map=column_map)
         self._make_encoder = make_encoder
-        self.reader = self._encode(files.train, encoder=make_encoder(), report=report)
-        rows = take_block(self.reader, size)
+        self._own_report = DataReport()  # It covers this source's training files, until `close` adds it to `report`.
+        self._reader = self._encode(files.train, encoder=make_encoder(), report=self._own_report)
+        rows = take_block(self._reader, size)
         if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
-            rows += take_block(self.reader, share * BLOCK_TOKENS)
+            rows += take_block(self._reader, share * BLOCK_TOKENS)
+        self._own_report.require_most_rows(files.name)
         self._num_first_rows = len(rows)
         self._uses_split_column = _has_training_rows(rows)
         ppm = parse_share(validation)
+        self._validation_report = DataReport()
         named_validation = validation if ppm is None else None
-        validation_rows = _read_validation(files, named_validation, column_map, encoder=make_encoder(), report=report)
-        if self._uses_split_column:
-            rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
-        else:
+        rows, validation_rows = self._find_validation(files, named_validation, column_map, rows=rows)
+        if not self._uses_split_column:
             report.unused_columns.add("split")  # Following this column would leave no training row.
-        if column_map.has_reset:
-            distinct = _tell_copies_apart(rows + validation_rows, report)
-            validation_rows = distinct[len(rows) :]
-            rows = distinct[: len(rows)]
+        report.validation_from = self._validation_report.validation_from or report.validation_from
+        report.validation_is_cut |= self._validation_report.validation_is_cut
         self.name = files.name
         self.share = share
         self.rows = rows
@@ -125,18 +121,35 @@ class Source:
         self._has_begun_reading = False
         self._has_later_blocks = False
         self._validation_ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
-        self._column_map = column_map
         self._report = report
         self._train: list[DocumentGroup] = []
 
+    def _find_validation(
+        self, files: DataSource, validation: Data | None, column_map: ColumnMap, *, rows: list[EncodedRow]
+    ) -> tuple[list[EncodedRow], list[EncodedRow]]:
+        """Return the training rows among `rows`, and the validation rows. `_read_validation` explains `validation`."""
+        own_splits: tuple[Split, ...] = () if validation is None else ("validation",)
+        if self._uses_split_column and _names_own_rows(validation, files, rows):
+            validation = ""
+            own_splits = ("validation", "test")
+        report = self._validation_report
+        validation_rows = _read_validation(files, validation, column_map, encoder=self._make_encoder(), report=report)
+        if not self._uses_split_column:
+            return rows, validation_rows
+        if not validation_rows:
+            rows, validation_rows = _take_own_split(rows, own_splits, report)
+        return _drop_other_splits(rows, self._own_report), validation_rows
+
     def split(
-        self, truncate: Truncate, seq_len: int, earlier: TrainedRows, *, seed: int, shared_prompts: set[bytes]
+        self, lengths: SequenceSettings, earlier: TrainedRows, *, seed: int, shared_prompts: set[bytes]
     ) -> list[DocumentGroup]:
         """Return the validation groups, and keep the rest of the first block for `read_epoch`."""
-        self._train = truncate(self.name, self.rows, seq_len, report=self._report)
+        self._train = _truncate(self.name, self.rows, lengths, self._own_report)
+        self._own_report.require_most_rows(self.name)
         groups = self._train
         if self.validation_rows:
-            groups = truncate(self.validation_from, self.validation_rows, seq_len, report=self._report)
+            groups = _truncate(self.validation_from, self.validation_rows, lengths, self._validation_report)
+            self._validation_report.require_most_rows(self.validation_from)
         elif not self._validation_ppm:
             return []
         if earlier.missing:
@@ -166,35 +179,41 @@ class Source:
             return validation
         self._report.misses_share |= is_far_from(count_tokens(validation), wanted_tokens)
         if not validation:
-            pairs = self._column_map.pairs
-            more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
-            raise ConfigError(f"{self.name} is too small for a validation split; provide {more}, or add --validation 0")
+            raise ConfigError(
+                f"{self.name} is too small for a validation split; provide more text or at least 2 different examples, "
+                "or add --validation 0"
+            )
         return validation
 
-    def read_epoch(
-        self, truncate: Truncate, seq_len: int, held_out: HeldOut, earlier: TrainedRows
-    ) -> Iterator[DocumentGroup]:
+    def read_epoch(self, lengths: SequenceSettings, held_out: HeldOut, earlier: TrainedRows) -> Iterator[DocumentGroup]:
         """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
         has_trained = False
         is_first_epoch = not self._has_begun_reading
-        for block in self._read_blocks(truncate, seq_len, held_out):
+        for block in self._read_blocks(lengths, held_out):
             trained, untrained = earlier.separate(block)
             has_trained |= bool(trained)
             if trained and is_first_epoch:
                 note = "an earlier stage has trained on the text, so it comes last, and cannot serve for validation"
                 self._report.notes[note] += len(trained)
-            yield from cut_texts(untrained, seq_len)
+            yield from cut_texts(untrained, lengths.seq_len)
         if has_trained:
-            for block in self._read_blocks(truncate, seq_len, held_out):
+            for block in self._read_blocks(lengths, held_out):
                 trained, _ = earlier.separate(block)
-                for group in cut_texts(trained, seq_len):
+                for group in cut_texts(trained, lengths.seq_len):
                     self._report.repeated_tokens += group.num_tokens
                     yield group
 
-    def _read_blocks(self, truncate: Truncate, seq_len: int, held_out: HeldOut) -> Iterator[list[DocumentGroup]]:
+    def close(self) -> None:
+        """Stop reading, and add the source's statistics to the report. Raises ConfigError if most rows are dropped."""
+        self._reader.close()  # The reader reports its rows and columns only when it ends.
+        self._own_report.require_most_rows(self.name)
+        self._report.add(self._own_report)
+        self._report.add(self._validation_report)
+
+    def _read_blocks(self, lengths: SequenceSettings, held_out: HeldOut) -> Iterator[list[DocumentGroup]]:
         """Yield the training groups of each block, except those that are in the validation set of any source."""
-        report = DataReport() if self._has_begun_reading else self._report  # Only the first pass reports what it drops.
-        rows: Iterator[EncodedRow] = self.reader
+        report = DataReport() if self._has_begun_reading else self._own_report  # Only the first pass reports drops.
+        rows: Iterator[EncodedRow] = self._reader
         if self._has_later_blocks:  # An earlier pass has used up the reader, and only the first block was kept.
             all_rows = self._encode(self._reopen().train, encoder=self._make_encoder(), report=report)
             rows = islice(all_rows, self._num_first_rows, None)
@@ -207,7 +226,7 @@ class Source:
             if self._uses_split_column:
                 block = _drop_other_splits(block, report)
             with suppress(ConfigError):  # Truncation has dropped every row of this block, and has reported that.
-                groups = truncate(self.name, block, seq_len, report=report)
+                groups = _truncate(self.name, block, lengths, report)
                 yield _drop_overlap(groups, held_out, report)
 
 
@@ -244,7 +263,7 @@ def read_sources(
         files = shuffle(opened[index])
         if is_mixture:
             require_no_validation_file(files)
-        size = share * get_block_tokens(column_map)
+        size = share * BLOCK_TOKENS
         if mix.tokens:
             needed_tokens = max(share * mix.tokens, _MIN_FIRST_BLOCK)
             size = min(size, needed_tokens)
@@ -262,13 +281,6 @@ def read_sources(
         if parse_share(validation) is None and get_data_name(validation):
             validation = 0  # The user's validation set has been read with the first source, and serves all.
     return sources
-
-
-def get_block_tokens(column_map: ColumnMap) -> float:
-    """Return the tokens of a block. Only supervised data is sharded, so pairs and prompts are one unlimited block."""
-    if column_map.pairs or column_map.prompts:
-        return math.inf
-    return BLOCK_TOKENS
 
 
 def normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]:
@@ -306,47 +318,62 @@ def _read_validation(
                 report.validation_is_cut = True
             return block
 
-    # The first of these that has rows is taken: the user's choice, the validation files, the test files.
+    # The user's choice comes before the validation files. Test files are read only as the user's choice.
     validation_rows: list[EncodedRow] = []
     opened = list(source.train)
-    other_files = source.validation + source.test
+    other_files = list(source.validation)
+    test_files = list(source.test)
     if validation is not None and get_data_name(validation):
         report.validation_from = get_data_name(validation)
         for given in open_sources(validation):
             files = given.evaluation_files
             validation_rows += read(given.name, files)
             opened += files
-            other_files += given.train + given.validation + given.test
+            other_files += given.train + given.validation
+            test_files += given.test
             report.left_out += given.left_out
-    for files in (source.validation, source.test):
-        if files and not validation_rows and validation is not None:
-            label = files[0].name
-            if len(files) > 1:
-                label += f" and {len(files) - 1} more"
-            opened += files
-            try:
-                validation_rows = read(label, files)
-                report.validation_from = label
-            except NoDataError as error:  # Test files often have no answers.
-                report.left_out.append(str(error))
-    opened_paths = {Path(file.name).resolve() for file in opened}
-    unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
-    report.left_out += [f"{name} is used for neither training nor validation" for name in sorted(unopened)]
+    if source.validation and not validation_rows and validation is not None:
+        label = source.validation[0].name
+        if len(source.validation) > 1:
+            label += f" and {len(source.validation) - 1} more"
+        opened += source.validation
+        try:
+            validation_rows = read(label, source.validation)
+            report.validation_from = label
+        except NoDataError as error:
+            report.left_out.append(str(error))
+    for name in _list_unopened(other_files, opened):
+        report.left_out.append(f"{name} is used for neither training nor validation")
+    for name in _list_unopened(test_files, opened):
+        report.left_out.append(f"{name} is a test split, {_UNUSED_TEST}")
     return validation_rows
 
 
-def _apply_split_column(
-    rows: list[EncodedRow], validation_rows: list[EncodedRow], report: DataReport, *, may_validate: bool
+def _list_unopened(files: list[DataFile], opened: list[DataFile]) -> list[str]:
+    opened_paths = {Path(file.name).resolve() for file in opened}
+    return sorted({file.name for file in files if Path(file.name).resolve() not in opened_paths})
+
+
+def _names_own_rows(validation: Data | None, source: DataSource, rows: list[EncodedRow]) -> bool:
+    """Return whether `--validation` names the training data itself, whose column `split` holds rows out."""
+    is_same_path = isinstance(validation, str | os.PathLike) and get_data_name(validation) == source.name
+    return is_same_path and any(row.split in ("validation", "test") for row in rows)
+
+
+def _take_own_split(
+    rows: list[EncodedRow], splits: Sequence[Split], report: DataReport
 ) -> tuple[list[EncodedRow], list[EncodedRow]]:
-    """Return the training and validation rows by their column `split`."""
-    for split in ("validation", "test"):
-        if validation_rows or not may_validate:
-            break
+    """Return the remaining rows, and the rows of the first of these splits that the column `split` names."""
+    for split in splits:
         validation_rows = [row for row in rows if row.split == split]
         if validation_rows:
             report.validation_from = f"the rows of the {split} split"
-            rows = [row for row in rows if row.split != split]
-    return _drop_other_splits(rows, report), validation_rows
+            return [row for row in rows if row.split != split], validation_rows
+    return rows, []
+
+
+def _truncate(name: str, rows: list[EncodedRow], lengths: SequenceSettings, report: DataReport) -> list[DocumentGroup]:
+    return truncate_examples(name, rows, lengths.seq_len, max_seq_len=lengths.max_seq_len, report=report)
 
 
 def _has_training_rows(rows: list[EncodedRow]) -> bool:
@@ -355,33 +382,19 @@ def _has_training_rows(rows: list[EncodedRow]) -> bool:
 
 def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
     for row in rows:
-        if row.split not in (None, "train"):
-            reason = f"the column split says {row.split}, but that split is not used for validation"
-            report.drop(reason, row.group.location)
+        if row.split == "test":
+            report.exclude(f"the column split says test, {_UNUSED_TEST}", row.group.location)
+        elif row.split == "validation":
+            reason = "the column split says validation, but that split is not used for validation"
+            report.exclude(reason, row.group.location)
     return [row for row in rows if row.split in (None, "train")]
-
-
-def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
-    """Give each row its own identity if most rows are copies.
-
-    Such rows are only placeholders, because the environment's `reset` draws each task.
-    """
-    num_distinct = len({row.group.fingerprints for row in rows})
-    if num_distinct > len(rows) / 2:
-        return rows
-    report.notes["copies may be in both splits, because reset is assumed to draw the task"] = len(rows)
-    distinct = []
-    for index, row in enumerate(rows):
-        group = row.group.with_identity(index.to_bytes(8))
-        distinct.append(replace(row, group=group))
-    return distinct
 
 
 def _drop_overlap(groups: list[DocumentGroup], held_out: HeldOut, report: DataReport) -> list[DocumentGroup]:
     kept, overlap = remove_overlap(groups, held_out.groups)
     for group in overlap:
-        report.drop("also in the validation set", group.location)
+        report.drop("also in the validation set", group.location, way_out=_OTHER_VALIDATION)
     other_answers, kept = separate_by_prompt(kept, held_out.prompts)
     for group in other_answers:
-        report.drop("its prompt is in the validation set", group.location)
+        report.drop("its prompt is in the validation set", group.location, way_out=_OTHER_VALIDATION)
     return kept

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls, format_count
 
 _MAX_SENTENCES: Final = 20
@@ -54,19 +55,18 @@ class DataReport:
         trained_tokens: The number of tokens in one epoch that have a loss.
         sequences: The number of sequences in one epoch, each of `seq_len` positions.
         validation_sequences: The number of validation sequences.
-        pairs: Whether each sequence is a preference pair.
-        prompts: Whether each sequence is a prompt whose completions are sampled.
         validation_from: Where the validation data is from, or "" if it was split off.
         validation_is_cut: Whether only the beginning of that data was read.
         misses_share: Whether the part that was split off is far larger or smaller than was asked for.
         leaked_rows: The locations of the validation rows whose prompt is also trained on.
         dropped: For each reason, the locations of the rows that were dropped for it.
+        ways_out: For some of these reasons, the advice if most rows are dropped.
+        exclusions: The reasons that are no faults: a row belongs to another split, or `--map label=` excludes it.
+        unusable_files: For each table that is left out, the reason and the number of rows that were read from it.
         notes: For each note to the user, the number of rows that it concerns. A note continues "In 3 rows, ...".
         left_out: A sentence for each file that is not used.
-        reward_columns: The columns that Python rewards get.
         unused_keys: The keys of chat messages that are not used.
         example: One training example as the model reads it.
-        rejected_example: If that example is the chosen side of a pair, the rejected side without the prompt.
     """
 
     is_estimate: bool = False
@@ -81,8 +81,6 @@ class DataReport:
     trained_tokens: int = 0
     validation_tokens: int = 0
     validation_sequences: int = 0
-    pairs: bool = False
-    prompts: bool = False
     sequences: int = 0
     seq_len: int = 0
     validation_from: str = ""
@@ -90,18 +88,43 @@ class DataReport:
     misses_share: bool = False
     leaked_rows: list[str] = field(default_factory=list)
     dropped: dict[str, list[str]] = field(default_factory=dict)
+    ways_out: dict[str, str] = field(default_factory=dict)
+    exclusions: set[str] = field(default_factory=set)
+    unusable_files: Counter[str] = field(default_factory=Counter)
     notes: Counter[str] = field(default_factory=Counter)
     left_out: list[str] = field(default_factory=list)
     used_columns: set[str] = field(default_factory=set)
     unused_columns: set[str] = field(default_factory=set)
-    reward_columns: set[str] = field(default_factory=set)
     unused_keys: set[str] = field(default_factory=set)
     example: list[Span] = field(default_factory=list)
-    rejected_example: list[Span] = field(default_factory=list)
 
-    def drop(self, reason: str, location: str) -> None:
+    def drop(self, reason: str, location: str, *, way_out: str = "") -> None:
         """Note a row that is not used. `location` is a text such as "row 3 of chat.jsonl"."""
         self.dropped.setdefault(reason, []).append(location)
+        if way_out:
+            self.ways_out.setdefault(reason, way_out)
+
+    def exclude(self, reason: str, location: str) -> None:
+        """Like `drop`, for a valid row that is not meant for training."""
+        self.drop(reason, location)
+        self.exclusions.add(reason)
+
+    def require_most_rows(self, name: str) -> None:
+        """Raise ConfigError if over half of the rows of the data `name` are dropped. Excluded rows do not count."""
+        faults = [(reason, rows) for reason, rows in self.drops_by_count() if reason not in self.exclusions]
+        num_excluded = sum(len(self.dropped[reason]) for reason in self.exclusions)
+        num_unusable = self.unusable_files.total()
+        num_lost = sum(len(rows) for _, rows in faults) + num_unusable
+        num_rows = self.rows - num_excluded + num_unusable
+        if not self.rows or num_lost <= num_rows / 2:
+            return
+        if num_unusable > num_lost / 2:
+            ((cause, _),) = self.unusable_files.most_common(1)
+            cause += "; or pass only the other files"
+        else:
+            reason, locations = faults[0]
+            cause = f"in {_name_rows(locations)}, {reason}; {self.ways_out.get(reason, 'correct or remove these rows')}"
+        raise ConfigError(escape_controls(f"{num_lost:,} of {num_rows:,} rows of {name} would be dropped: {cause}"))
 
     def drops_by_count(self) -> list[tuple[str, list[str]]]:
         """Return the items of `dropped`, the most frequent reason first."""
@@ -113,11 +136,13 @@ class DataReport:
         self.rows += other.rows
         for reason, locations in other.dropped.items():
             self.dropped.setdefault(reason, []).extend(locations)
+        self.ways_out = other.ways_out | self.ways_out
+        self.exclusions |= other.exclusions
+        self.unusable_files += other.unusable_files
         self.notes += other.notes
         self.left_out += other.left_out
         self.used_columns |= other.used_columns
         self.unused_columns |= other.unused_columns
-        self.reward_columns |= other.reward_columns
         self.unused_keys |= other.unused_keys
 
     def sentences(self) -> list[str]:
@@ -133,12 +158,10 @@ class DataReport:
 
     def remarks(self) -> list[str]:
         """Return the sentences on the rows, columns and files that were changed or skipped. They are safe to print."""
-        drops = [_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]
+        drops = [f"Dropped {_name_rows(locations)}: {reason}." for reason, locations in self.drops_by_count()]
         most_frequent_first = sorted(self.notes, key=lambda note: (-self.notes[note], note))
         notes = [f"In {format_count(self.notes[note], 'row')}, {note}." for note in most_frequent_first]
         sentences = _limit_sentences(drops) + _limit_sentences(notes)
-        if self.reward_columns:
-            sentences.append(f"Columns for your Python code: {_format_names(self.reward_columns)}.")
         if self.unused_columns:
             sentences.append(f"Columns not used: {_format_names(self.unused_columns)}.")
         if self.unused_keys:
@@ -148,12 +171,6 @@ class DataReport:
 
     def _size_sentences(self) -> list[str]:
         tokens = format_count(self.tokens, "text token")
-        if self.prompts:
-            return [f"The training set has {tokens} in {format_count(self.sequences, 'prompt')}."]
-        if self.pairs:
-            return [
-                f"The training set has {tokens} in {format_count(self.sequences, 'pair')} of at most {self.seq_len}."
-            ]
         share = 100 * self.trained_tokens // self.tokens
         return [
             f"The training set has {tokens} in {format_count(self.sequences, 'sequence')} of {self.seq_len}.",
@@ -165,8 +182,6 @@ class DataReport:
             return "There is no validation set, so you will not see overfitting."
         origin = f" of {self.validation_from}" if self.validation_from else ""
         size = format_count(self.validation_tokens, "more token")
-        if self.pairs or self.prompts:
-            size = format_count(self.validation_sequences, "more pair" if self.pairs else "more prompt")
         return f"The validation set has {size}{origin}."
 
     def warnings(self, *, is_public: bool = False) -> list[str]:
@@ -211,34 +226,21 @@ class DataReport:
 
     def example_lines(self, width: int) -> list[str]:
         """Return the example in lines of at most `width` characters, each span labeled as masked or trained."""
-        if self.prompts:
-            spans = [span for span in self.example if span.text]
-            return [
-                "The model completes the prompt, and rewards grade its text.",
-                *_span_lines(spans, "reference ", width),
-            ]
-        if self.rejected_example:
-            return [
-                "The model learns to prefer the chosen answer to the rejected one.",
-                *_span_lines(self.example, "chosen   ", width),
-                *_span_lines(self.rejected_example, "rejected ", width),
-            ]
-        return ['The loss covers only the text marked "learns".', *_span_lines(self.example, "learns ", width)]
+        return ['The loss covers only the text marked "learns".', *_span_lines(self.example, width)]
 
     def to_json(self) -> dict[str, Any]:
         """Return the whole report in the types of JSON. Nothing is shortened."""
         content = {}
         for name, value in vars(self).items():
             content[name] = sorted(value) if isinstance(value, set) else value
-        for name in ("example", "rejected_example"):
-            content[name] = [vars(span) for span in content[name]]
+        content["example"] = [vars(span) for span in self.example]
         return content
 
 
-def _span_lines(spans: list[Span], learned_label: str, width: int) -> list[str]:
+def _span_lines(spans: list[Span], width: int) -> list[str]:
     lines = []
     for span in spans[:_MAX_SPANS]:
-        label = learned_label if span.learned else "reads".ljust(len(learned_label))
+        label = "learns " if span.learned else "reads  "
         wrapped = []
         for turn in _END_OF_TURN.split(_shorten(span.text)):
             wrapped += textwrap.wrap(escape_controls(turn), width - len(label))
@@ -250,9 +252,9 @@ def _span_lines(spans: list[Span], learned_label: str, width: int) -> list[str]:
     return lines
 
 
-def _drop_sentence(reason: str, locations: list[str]) -> str:
+def _name_rows(locations: list[str]) -> str:
     others = f" and {len(locations) - 1:,} more" if len(locations) > 1 else ""
-    return f"Dropped {locations[0]}{others}: {reason}."
+    return locations[0] + others
 
 
 def _limit_sentences(sentences: list[str]) -> list[str]:

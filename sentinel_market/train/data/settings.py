@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.utils.errors import ConfigError
 
 
@@ -18,15 +17,11 @@ class RowSettings:
         mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
         prompt: The template of `--prompt`, such as `{story} {question}`.
         completion: The template of `--completion`.
-        pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
-        task: For GRPO. Each row is then a prompt with a reference answer, in its own sequence; see docs/grpo.md.
     """
 
     mapping: str = ""
     prompt: str = ""
     completion: str = ""
-    pairs: bool = False
-    task: PromptTask | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +44,7 @@ class SplitSettings:
 
     Attributes:
         validation: The validation data, or the share of the tokens to split off for it, which may be 0. By default it
-            is the data's own validation or test split, or else 5 %.
+            is the data's own validation split, or else 5 %. A test split is used only if it is named here.
         earlier_data: The digests of the corpora of earlier stages. Their training rows are read last, and stay out of
             the validation set.
     """

@@ -1,7 +1,7 @@
 """Step 4 of the data pipeline: choose the sequence length, and truncate or drop longer examples.
 
-`data.prepare` calls these functions on tokenized rows. A *row* is one example, one preference pair (a chosen and a
-rejected answer), or a whole text file. It has a *group* of *documents*, which are token ids with a loss mask.
+`data.prepare` calls these functions on tokenized rows. A *row* is one example, or a whole text file. It has a *group*
+of *documents*, which are token ids with a loss mask.
 
 All lengths are in tokens. `max_seq_len` is the model's limit, and `name` is the data's name in error messages.
 """
@@ -29,18 +29,15 @@ _MIN_SEQUENCES_WITH_OUTLIER: Final = 100
 _LONGEST_OUTLIER: Final = 2048
 
 
-def choose_seq_len(rows: list[EncodedRow], max_seq_len: int, *, pairs: bool) -> int:
+def choose_seq_len(rows: list[EncodedRow], max_seq_len: int) -> int:
     """Return a sequence length that suits the data, rounded up to a multiple of 8 and then capped at `max_seq_len`.
 
-    Examples and pairs should fit whole, but plain text can be cut anywhere. So one length is computed for each of the
-    two kinds, and the larger one is used. `pairs` says whether the rows are preference pairs.
+    Examples should fit whole, but plain text can be cut anywhere. So one length is computed for each of the two kinds,
+    and the larger one is used.
     """
     row_lengths: list[int] = []
     text_lengths: list[int] = []
     for row in rows:
-        if pairs:
-            row_lengths.append(row.group.num_tokens)
-            continue
         for document in row.group.documents:
             # A text that the model cannot read at once is cut into pieces anyway.
             will_be_cut = row.is_plain_file or (len(document) > max_seq_len and not document.has_prompt)
@@ -98,7 +95,8 @@ def truncate_examples(
             # `learned` is the loss mask. The first token is never a target.
             documents = [document for document in beginnings if document.learned[1:].any()]
             if not documents:
-                report.drop(f"the prompt alone is longer than {seq_len} tokens{advice}", row.group.location)
+                reason = f"the prompt alone is longer than {seq_len} tokens{advice}"
+                report.drop(reason, row.group.location, way_out="use longer sequences or shorter prompts")
                 continue
             report.notes[f"the example is truncated to {seq_len} tokens{advice}"] += 1
         groups.append(replace(row.group, documents=documents))
@@ -106,31 +104,6 @@ def truncate_examples(
         raise ConfigError(
             f"every prompt of {name} is longer than {seq_len} tokens; use longer sequences or shorter prompts"
         )
-    return groups
-
-
-def drop_long_pairs(
-    name: str, rows: list[EncodedRow], seq_len: int, *, max_seq_len: int, report: DataReport
-) -> list[DocumentGroup]:
-    """Drop the pairs that do not fit one sequence. Truncation could remove the difference between the answers.
-
-    Raises:
-        ConfigError: No pair is left.
-    """
-    pair_lengths = [row.group.num_tokens for row in rows]
-    suggested_seq_len = max((length for length in pair_lengths if length <= max_seq_len), default=0)
-    groups = []
-    for row in rows:
-        if row.group.num_tokens <= seq_len:
-            groups.append(row.group)
-            continue
-        advice = f"; --seq-len {suggested_seq_len} avoids that" if row.group.num_tokens <= max_seq_len else ""
-        report.drop(f"its two sides together are longer than {seq_len} tokens{advice}", row.group.location)
-    if not groups:
-        advice = "use shorter pairs, or a model with a longer context"
-        if suggested_seq_len:
-            advice = f"use --seq-len {suggested_seq_len}"
-        raise ConfigError(f"in every pair of {name}, the two sides together exceed {seq_len} tokens; {advice}")
     return groups
 
 

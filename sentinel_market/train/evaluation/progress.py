@@ -10,10 +10,9 @@ from typing import Final, TypeVar
 
 import click
 
-from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, perplexity
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.train.evaluation.groups import SampledGroup
-from sentinel_market.train.output.run_warnings import warn_of_sampling
+from sentinel_market.train.output.record import RunSources, describe_coverage
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")
@@ -23,22 +22,21 @@ _MIN_ITEMS_PER_LINE: Final = 100
 
 @dataclass(frozen=True, kw_only=True)
 class TrainProgress:
-    """The state of a run at one moment. `str` gives a line with the step, the loss or reward, and the pace.
+    """The state of a run at one moment. `str` gives a line with the step, the loss, and the pace.
 
     Steps count from the base model, so they include the steps of any earlier runs that this run continues.
 
     Attributes:
         steps: The step at which the run is complete.
         step: The steps that are done.
-        loss: The training loss of the newest step, in nats per token, or per pair in DPO. GRPO has none.
-        perplexity: The perplexity of that loss, if it is a cross entropy.
-        reward: In GRPO, the mean reward of the newest step, unless the rewards have skipped every completion.
-        validation: The evaluations, oldest first. Each has `steps`, a `loss` or a `reward`, and in DPO an `accuracy`.
-        sample: In GRPO, completions of a recent step.
-        tokens: The tokens seen in the steps that are done, from the mean length of a sequence.
+        loss: The training loss of the newest step, in nats per token, or None before the first step.
+        perplexity: The perplexity of that loss.
+        validation: The evaluations, oldest first. Each has `steps` and a `loss`.
+        validation_coverage: The part of the validation set that each evaluation measures, such as "9 of 44 sequences".
+        tokens: The tokens seen in the steps that are done, from the mean length of a sequence without its padding.
         tokens_per_second: The throughput that was observed, or None while it is unknown.
         seconds_left: An estimate from the pace that was observed, or None during a wait and until two steps are seen.
-        notes: Sentences about incidents, and warnings about rewards or entropy.
+        notes: Sentences about incidents.
         wait: The reason for a wait or a stall. It is None while training advances.
         is_stalled: Whether the next progress is overdue.
     """
@@ -47,9 +45,8 @@ class TrainProgress:
     step: int = 0
     loss: float | None = None
     perplexity: float | None = None
-    reward: float | None = None
     validation: tuple[ValidationPoint, ...] = ()
-    sample: SampledGroup | None = None
+    validation_coverage: str = ""
     tokens: int = 0
     tokens_per_second: float | None = None
     seconds_left: float | None = None
@@ -57,15 +54,10 @@ class TrainProgress:
     wait: str | None = None
     is_stalled: bool = False
 
-    @property
-    def value(self) -> float | None:
-        """The loss or the reward of the newest step, or None before the first."""
-        return self.loss if self.reward is None else self.reward
-
     def __str__(self) -> str:
         line = f"step {self.step}/{self.steps}"
-        if self.value is not None:
-            line += f"  {_describe_value(self)}"
+        if self.loss is not None:
+            line += f"  loss {self.loss:.3f}"
         if self.perplexity:
             line += f"  ppl {self.perplexity:.5g}"
         if self.tokens:
@@ -82,30 +74,40 @@ class TrainProgress:
 
 
 def add_metrics(
-    progress: P, spec: TrainSpec, metrics: dict[int, StepMetrics], validation: Iterable[ValidationPoint]
+    progress: P,
+    spec: TrainSpec,
+    metrics: dict[int, StepMetrics],
+    validation: Iterable[ValidationPoint],
+    *,
+    source: RunSources,
 ) -> P:
-    """Return the progress with the newest step's loss or reward, the tokens, the evaluations, and GRPO's warnings.
+    """Return the progress with the newest step's loss, the tokens and the evaluations.
 
     Args:
         metrics: The metrics of each step, by its zero-based index in this run, oldest first.
         validation: The evaluations, oldest first.
+        source: The run's sources, which have the size of the validation set. They are empty if they are unknown.
     """
     before = spec.start.steps
     newest: StepMetrics = next(reversed(metrics.values()), {})
     if before:
         validation = (replace(point, steps=before + point.steps) for point in validation)
-    progress = replace(progress, validation=tuple(validation), tokens=spec.tokens_after(progress.step - before))
-    if spec.training.sampling is None:
-        loss = newest.get("loss")
-        return replace(progress, loss=loss, perplexity=spec.training.perplexity(loss))
-    notes = (*progress.notes, *warn_of_sampling(metrics, steps_before=before))
-    return replace(progress, reward=newest.get("reward"), notes=notes)
+    loss = newest.get("loss")
+    return replace(
+        progress,
+        loss=loss,
+        perplexity=None if loss is None else perplexity(loss),
+        tokens=spec.tokens_after(progress.step - before),
+        validation=tuple(validation),
+        validation_coverage=describe_coverage(spec, source),
+    )
 
 
 def describe_changes(previous: TrainProgress, progress: TrainProgress, *, with_step: bool) -> list[str]:
     """Return a line for each new evaluation, note and wait, and optionally for the step. They are safe to print."""
     known = {point.steps for point in previous.validation}
-    by_step = [(point.steps, _describe_validation(point)) for point in progress.validation if point.steps not in known]
+    new_points = [point for point in progress.validation if point.steps not in known]
+    by_step = [(point.steps, _describe_validation(point, progress.validation_coverage)) for point in new_points]
     if with_step:
         by_step.insert(0, (progress.step, str(replace(progress, wait=None))))
     lines = [line for _, line in sorted(by_step, key=lambda item: item[0])]
@@ -117,22 +119,15 @@ def describe_changes(previous: TrainProgress, progress: TrainProgress, *, with_s
     return list(map(escape_controls, lines))
 
 
-def _describe_validation(point: ValidationPoint) -> str:
+def _describe_validation(point: ValidationPoint, coverage: str) -> str:
     when = f"after step {point.steps}" if point.steps else "before training"
-    if point.value is None:
-        return f"no validation result {when}, because {point.error or 'the rewards skipped every completion'}"
-    line = f"validation {_describe_value(point)} {when}"
-    # Before training, the model is its own reference, so every pair is a tie.
-    if point.accuracy is not None and point.steps:
-        line += f", {100 * point.accuracy:.0f} % of the pairs ranked correctly"
+    if point.loss is None:
+        return f"no validation result {when}, because {point.error}"
+    line = f"validation loss {point.loss:.3f} {when}, on {coverage}"
     if point.source_losses:
         losses = ["none" if loss is None else f"{loss:.3f}" for loss in point.source_losses]
         line += f" (by source: {', '.join(losses)})"
     return line
-
-
-def _describe_value(measured: TrainProgress | ValidationPoint) -> str:
-    return f"{'loss' if measured.reward is None else 'reward'} {measured.value:.3f}"
 
 
 def _print_to_stderr(line: str) -> None:
@@ -179,7 +174,7 @@ class PaceEstimator:
     def add_pace(self, progress: P) -> P:
         """Return the progress with `tokens_per_second` and `seconds_left`, as soon as they can be estimated."""
         if self._first_step is None:
-            if progress.value is not None:
+            if progress.loss is not None:
                 self._first_step = progress.step
                 self._first_time = time.monotonic()
             return progress

@@ -6,14 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from sentinel_market.engine.compute.device import is_cpu, list_devices
-from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.models.architecture import max_seq_len
 from sentinel_market.train.data.prepare import TEXT_PROMPT_LEN, Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
+from sentinel_market.train.metrics import Metric, parse_metric
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.train.rewards.builtin import check_reference
-from sentinel_market.train.rewards.grading import Grader, load_graders
-from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
 SAMPLES_SHOWN: Final = 3
@@ -67,12 +65,10 @@ def choose_varied(references: Sequence[str], count: int) -> list[int]:
     return (firsts + repeats)[:count]
 
 
-def max_answer_tokens(sampling: SamplingSection | None, samples: Sequence[Sample], options: TrainOptions) -> int:
+def max_answer_tokens(samples: Sequence[Sample], options: TrainOptions) -> int:
     """Return the limit on an answer. An untrained model does not stop, so the default follows from the references."""
     if options.max_tokens:
         return options.max_tokens
-    if sampling:
-        return sampling.max_tokens
     if not any(sample.has_prompt for sample in samples):
         return _MAX_TEXT_TOKENS
     longest = max(sample.num_answer_tokens for sample in samples)
@@ -85,45 +81,33 @@ def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: T
         return 0
     device = answer_device(options)
     lengths = [len(sample.prompt_tokens) for sample in samples]
-    max_tokens = max_answer_tokens(spec.training.sampling, samples, options)
+    max_tokens = max_answer_tokens(samples, options)
     precision = choose_precision(spec, device)
     return plan_generation(spec.model, lengths, max_tokens, device=device, precision=precision).device_bytes
 
 
-def can_score(grader: Grader, sample: Sample) -> bool:
-    """Return whether a metric can read one of a sample's reference answers, or needs none."""
-    problems = (check_reference(grader.reward, reference) for reference in sample.row.references or [""])
-    return not all(problems)
+def list_metrics(options: TrainOptions) -> list[Metric]:
+    """Return the metrics of `--metric`, each once."""
+    return list(dict.fromkeys(map(parse_metric, options.metrics)))
 
 
-def check_metrics(
-    model: ModelSection, samples: Sequence[Sample], options: TrainOptions, *, may_call: bool
-) -> list[str]:
-    """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured.
-
-    Args:
-        may_call: Whether to try Python functions on reference answers, which finds a wrong column name early.
-    """
-    if not options.metrics:
+def check_metrics(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[str]:
+    """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured."""
+    metrics = list_metrics(options)
+    if not metrics:
         return []
     measured = measured_samples(model, samples, options)
-    graders = load_graders(options.metrics)
     if not measured:
         raise ConfigError(
-            f"--metric {graders[0].reward} needs validation prompts with answers, and the data has none; pass them "
+            f"--metric {metrics[0]} needs validation prompts with answers, and the data has none; pass them "
             "(in training with --validation), or remove --metric"
         )
     warnings = []
-    for grader in graders:
-        metric = grader.reward
-        if metric.is_python and may_call:
-            trial = measured[:SAMPLES_SHOWN]
-            answers = [Completion(text=sample.answer, answer=sample.answer) for sample in trial]
-            grader.score([sample.row for sample in trial], answers)
-        unreadable = [sample.answer for sample in measured if not can_score(grader, sample)]
+    for metric in metrics:
+        unreadable = [sample.answer for sample in measured if metric.check_reference(sample.answer)]
         if not unreadable:
             continue
-        example = f"such as {unreadable[0][-60:]!r} ({check_reference(metric, unreadable[0])})"
+        example = f"such as {unreadable[0][-60:]!r} ({metric.check_reference(unreadable[0])})"
         if len(unreadable) == len(measured):
             raise ConfigError(
                 f"the metric '{metric}' cannot parse any reference answer, {example}; mark the answer with start= "

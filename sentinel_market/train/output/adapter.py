@@ -1,17 +1,17 @@
 """Reads the LoRA adapter from which a run starts. It can be a result folder, or a plain LoRA saved by `peft`.
 
-The adapter decides the run's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the names
-and shapes that the run trains, and become the run's first checkpoint.
+The adapter decides the run's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the shapes
+that the run trains, and become the run's first checkpoint. The adapter may be of a model's causal or multimodal class.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
 
-import torch
 from pydantic import BaseModel, Field, ValidationError
 from torch import Tensor
 
@@ -30,13 +30,15 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
-from sentinel_market.train.output.record import RECORD_FILE, read_record
+from sentinel_market.train.output.record import RECORD_FILE, RemovedObjectiveError, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_FILE,
+    WEIGHT_TYPES,
     adapter_config,
     read_tensors,
+    rename_adapter_tensors,
     trained_shapes,
 )
 from sentinel_market.utils.errors import ConfigError
@@ -121,10 +123,13 @@ def read_adapter(name: str) -> Adapter:
         files = [ADAPTER_CONFIG_FILE, ADAPTER_FILE, *_TEMPLATE_FILES]
         folder = hub.download_files(section, files, max_bytes=_MAX_DOWNLOAD_BYTES)
         name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
-    record = read_record(folder) if (folder / RECORD_FILE).exists() else None
+    record = None
     chat_template = read_chat_template(folder)
-    if record is not None and record.merged:
-        folder = folder / MERGED_ADAPTER
+    if (folder / RECORD_FILE).exists():
+        with suppress(RemovedObjectiveError):  # Such a result is read like any adapter of `peft`.
+            record = read_record(folder)
+        if (folder / MERGED_ADAPTER).is_dir() and not (folder / ADAPTER_FILE).exists():
+            folder = folder / MERGED_ADAPTER
     if not (folder / ADAPTER_CONFIG_FILE).is_file():
         raise ConfigError(f"{name} has no {ADAPTER_CONFIG_FILE}; if it is a whole model, name it as the model")
     if not (folder / ADAPTER_FILE).is_file():
@@ -133,7 +138,7 @@ def read_adapter(name: str) -> Adapter:
     config = _parse_config(read_json(folder / ADAPTER_CONFIG_FILE, name), name)
     tensors = read_tensors(folder, ADAPTER_FILE)
     for key, tensor in tensors.items():
-        if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not tensor.isfinite().all():
+        if tensor.dtype not in WEIGHT_TYPES or not tensor.isfinite().all():
             raise ConfigError(f"the tensor {key!a:.120} of {name} is not finite fp32, bf16 or fp16; take another")
         for marker, part in _FROZEN_PARTS.items():
             if marker in key:
@@ -188,8 +193,9 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         target_modules=(),
         trainable_tokens=token_lists.pop(),
     )
+    tensors = rename_adapter_tensors(model, adapter.tensors)
     # The tensors name the target modules, whatever pattern the configuration has for them.
-    targets = _list_target_modules(adapter.tensors)
+    targets = _list_target_modules(tensors)
     if targets != _list_target_modules(trained_shapes(model)):
         model = replace(model, target_modules=targets)
     misfit = f"the adapter {adapter.name} does not fit {model.name}"
@@ -199,8 +205,8 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         shapes = trained_shapes(model)
     except ConfigError:
         raise ConfigError(f"{misfit}, on which a run cannot adapt all of {list(targets)!a:.200}; {way_out}") from None
-    for key in sorted(shapes.keys() | adapter.tensors.keys()):
-        own = tuple(adapter.tensors[key].shape) if key in adapter.tensors else None
+    for key in sorted(shapes.keys() | tensors.keys()):
+        own = tuple(tensors[key].shape) if key in tensors else None
         needed = shapes.get(key)
         if own != needed:
             difference = f"its {key!a:.120} is {own or 'missing'}, where a run has {needed or 'no such tensor'}"

@@ -67,12 +67,6 @@ def decode_trained(model: ModelSection, blobs: Sequence[Blob]) -> dict[str, Tens
     return trained_tensors(model, _decode_weights(model, blobs))
 
 
-def decode_checkpoints(model: ModelSection, blobs: Sequence[Blob]) -> list[Checkpoint]:
-    """Return the state in the blob of each stage. Raises MalformedError."""
-    sizes = (flat_size(model, stage, len(blobs)) for stage in range(len(blobs)))
-    return [Checkpoint.from_bytes(blob, size=size) for blob, size in zip(blobs, sizes, strict=True)]
-
-
 def read_blob(folder: Path, digest: str, *, max_bytes: int) -> Blob:
     """Return a blob of a result. Raises ConfigError if it is missing or has another digest."""
     path = folder / BLOBS_FOLDER / digest

@@ -7,14 +7,13 @@ import re
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.models.adapters import get_experts
 from sentinel_market.engine.models.architecture import get_meta_model, max_seq_len
 from sentinel_market.engine.models.layout import has_frozen_embedding
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
 from sentinel_market.train.output.run_warnings import bound_warnings
-from sentinel_market.train.output.weights import loads_with_wrapper
+from sentinel_market.train.output.weights import has_causal_class, loads_with_wrapper
 from sentinel_market.utils.text import escape_controls
 
 _TEMPLATE: Final = """\
@@ -41,6 +40,8 @@ print(model({prompt!r}, generation_config=settings))
 
 {adapter_note}
 
+{classes_note}
+
 {best_note}
 
 | the run | |
@@ -59,6 +60,10 @@ _ADAPTER_NOTE: Final = (
     "If the base model was saved by transformers 5, then version 4 misreads it without a warning. "
     "In that case use the result of `sentinel model merge`."
 )
+_CLASSES_NOTE: Final = (
+    "The adapter has each tensor twice, for `AutoModelForCausalLM` and for `AutoModelForImageTextToText`. "
+    "Each class reports the keys of the other as unexpected, which is harmless."
+)
 # For each format, the class of transformers that loads a base model in it, and the arguments of that class.
 _QUANTIZATION_CONFIGS: Final = {
     "nf4": ("BitsAndBytesConfig", 'load_in_4bit=True, bnb_4bit_quant_type="nf4"'),
@@ -72,6 +77,7 @@ _EXPERTS_NOTE: Final = (
     "**Warning.** The adapter was trained with the experts in NF4, and `bitsandbytes` leaves them unquantized. "
     "So the code above runs another base model. Use `sentinel generate`, or the result of `sentinel model merge`."
 )
+_HUB_NAME: Final = re.compile(r"\w[\w.-]*/[^/]+")
 _BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with the best measured validation result."
 
 
@@ -88,13 +94,14 @@ def model_card(record: RunRecord) -> str:
         rows[_escape_markup(title)] = _escape_markup(text)
     card = _TEMPLATE.format(
         metadata="\n".join(metadata),
-        name=record.spec.name,
+        name=_escape_markup(record.title),
         licence=_LICENCE_NOTE if model.is_pretrained else "",
         warnings="\n\n".join(map(_format_warning, bound_warnings(record.warnings))),
         **_loading_fields(model, is_adapter=is_adapter),
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
+        classes_note=_CLASSES_NOTE if is_adapter and has_causal_class(model) else "",
         best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )
@@ -127,43 +134,48 @@ def _settings(record: RunRecord) -> dict[str, object]:
     spec = record.spec
     model = spec.model
     training = spec.training
-    uses_pairs = OBJECTIVES[training.objective].uses_pairs
     rows: dict[str, object] = {
         "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
         "weights of the base (SHA-256)": model.digest or "random",
+        **_name_data(record.source),
         "data (BLAKE3 of the tokens)": spec.data.digest,
         "trained": _describe_trained_part(spec),
-        "objective": training.describe_objective() if model.is_pretrained or record.source.chat else "pretraining",
+        "objective": "SFT" if model.is_pretrained or record.source.chat else "pretraining",
     }
     if model.target_modules:
         rows["target modules"] = ", ".join(model.target_modules)
     if model.trainable_tokens:
         rows["ids of the trained tokens"] = ", ".join(map(str, model.trainable_tokens))
-    adapter = record.source.adapter
-    if adapter:
-        name = Path(adapter).name if Path(adapter).is_absolute() else adapter
-        rows["started from the adapter"] = _escape_markup(name)
+    if record.source.adapter:
+        rows["started from the adapter"] = _escape_markup(_hide_path(record.source.adapter))
     if spec.start.steps and "steps" not in record.provenance:  # A run of several jobs states all its steps there.
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {training.steps}"
-    rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.step_size
+    rows["sequences in a step"] = spec.step_size
+    if record.end.tokens:
+        rows["tokens seen"] = f"about {record.end.tokens:,}"
     if spec.num_merges:
         rows |= {"replicas": spec.parallelism.replicas, "local steps": training.local_steps}
-    sampling = training.sampling
-    if sampling:
-        rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
-        if sampling.environment:
-            rows["environment"] = _as_code(str(sampling.environment))
-        rows["sampling"] = (
-            f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
-            f"temperature {sampling.temperature:g}"
-        )
     rows["optimizer"] = training.optimizer
     rows["peak learning rate"] = training.learning_rate
     rows["precision"] = training.precision
+    if record.merged:
+        rows["merged weights"] = record.weight_type
     if spec.parallelism.stages > 1 and training.activation_bits:
         rows["activations between stages"] = f"{training.activation_bits} bits"
     return rows
+
+
+def _name_data(source: RunSources) -> dict[str, str]:
+    """Return a row with the name of each source, unless the names are unknown."""
+    names = [source.data] if isinstance(source.data, str) else source.data
+    return {"data": ", ".join(_as_code(_hide_path(name)) for name in names)} if source.data else {}
+
+
+def _hide_path(name: str) -> str:
+    """Return a name on the Hub as it is, and otherwise only the last part of a path, because a card may be public."""
+    is_hub_name = _HUB_NAME.fullmatch(name)
+    return name if is_hub_name else Path(name).name
 
 
 def _format_warning(warning: str) -> str:
@@ -188,16 +200,9 @@ def _describe_trained_part(spec: TrainSpec) -> str:
 
 
 def _outcomes(record: RunRecord) -> dict[str, str]:
-    metric_name = record.spec.training.main_metric
-    values = {
-        **{f"{metric_name} {when}": value for when, value in record.first_and_last.items()},
-        f"validation {metric_name} before": record.validation_before.value,
-        f"validation {metric_name} after": record.validation_after.value,
-    }
-    rows = {name: f"{value:.4f}" for name, value in values.items() if value is not None}
-    if record.validation:
-        rows["validated on"] = record.describe_validation_coverage()
-    if record.accuracy is not None:
-        rows["validation pairs ranked correctly"] = f"{100 * record.accuracy:.0f} %"
+    rows = {f"loss {when}": f"{loss:.4f}" for when, loss in record.first_and_last.items() if loss is not None}
+    for when, point in (("before", record.validation_before), ("after", record.validation_after)):
+        if point.loss is not None:
+            rows[f"validation loss {when}"] = f"{point.loss:.4f}, on {record.validation_coverage}"
     rows |= {f"metric {_as_code(metric.name)}": str(metric) for metric in record.metrics}
     return rows

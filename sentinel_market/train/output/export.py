@@ -71,7 +71,7 @@ def export_gguf(
     with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as scratch:
         if record.model.is_lora and not record.merged:
             merged = Path(scratch, "merged")
-            merge_result(folder, merged, base)
+            merge_result(folder, merged, base, dtype="float32")  # Only the converter rounds the weights.
             folder = merged
         else:
             require_unchanged(folder)  # A modified config could make the converter run custom code.

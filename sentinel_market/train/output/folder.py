@@ -10,6 +10,7 @@ Files are first written to a temporary folder, so that none appears before all a
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -38,8 +39,11 @@ from sentinel_market.train.output.blobs import read_trained
 from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.curve import CurvePoint, curve_csv, read_curves
 from sentinel_market.train.output.record import (
+    BEST_FOLDER,
+    CHECKPOINT_PREFIX,
     RECORD_FILE,
     SAMPLES_FILE,
+    STATE_FOLDER,
     RunRecord,
     RunSources,
     TaskMetric,
@@ -48,7 +52,7 @@ from sentinel_market.train.output.record import (
     read_record,
 )
 from sentinel_market.train.output.run_warnings import list_result_warnings
-from sentinel_market.train.output.weights import write_adapter, write_full_model, write_json
+from sentinel_market.train.output.weights import read_base_type, write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.version import __version__
 
@@ -56,6 +60,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 CARD_FILE: Final = "README.md"
+CURVE_FILE: Final = "loss.csv"
 MERGED_ADAPTER: Final = "adapter"
 """A merged model keeps its adapter in this subfolder."""
 _SENTENCEPIECE_FILE: Final = "tokenizer.model"
@@ -81,6 +86,24 @@ def require_writable(folder: Path) -> None:
         tempfile.TemporaryFile(dir=nearest_existing).close()
     except OSError as error:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
+
+
+def find_first_folder(earlier: Path) -> Path:
+    """Return the path from which `find_unused_folder` numbers the runs that continue the result in `earlier`.
+
+    So `runs/a`, `runs/a/best` and `runs/a-2` all give `runs/a`. Where no folder can be made, only the name is kept.
+    """
+    if earlier.name in ("", ".."):
+        earlier = earlier.resolve()
+    if earlier.name == BEST_FOLDER or earlier.name.startswith(CHECKPOINT_PREFIX):
+        outer = earlier.resolve().parent
+        if (outer / RECORD_FILE).is_file() or (outer / STATE_FOLDER).is_dir():
+            earlier = outer
+    stem, _, number = earlier.name.rpartition("-")
+    if stem and number.isdecimal() and (earlier.parent / stem / RECORD_FILE).is_file():
+        earlier = earlier.parent / stem
+    is_read_only = earlier.parent.exists() and not os.access(earlier.parent, os.W_OK)
+    return Path(earlier.name) if is_read_only else earlier
 
 
 def find_unused_folder(preferred: Path) -> Path:
@@ -146,9 +169,8 @@ def write_result(
         earlier_curves: The points that lead up to the run's start, if its CSV is to have them.
     """
     record = record.model_copy(update={"warnings": list_result_warnings(record, metrics)})
-    name = record.spec.training.main_metric
     curves = dict(earlier_curves or {}) | read_curves(record.spec, metrics, record.validation)
-    (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
+    (folder / CURVE_FILE).write_text(curve_csv(curves), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     write_model(folder, record, read_trained(folder, record))
 
@@ -157,13 +179,16 @@ def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) 
     """Write the weights, the card, and last a record that lists every file of the folder.
 
     Args:
+        record: If it is merged and has no `dtype`, the weights get the type of the base model.
         trained: The trained tensors, by their names in a file.
     """
     model = record.model
+    if record.merged and record.dtype is None:
+        record = record.model_copy(update={"dtype": read_base_type(model)})
     if model.is_lora:
         write_adapter(folder / MERGED_ADAPTER if record.merged else folder, model, trained)
     if record.merged or model.method == "full":
-        write_full_model(folder, model, trained)
+        write_full_model(folder, model, trained, record.weight_type)
     (folder / CARD_FILE).write_text(model_card(record), encoding="utf-8")
     files = {name: digest_file(path) for name, path in list_result_files(folder).items()}
     code = {"sentinel-market": __version__}

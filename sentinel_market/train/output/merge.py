@@ -12,19 +12,20 @@ from pathlib import Path
 
 from sentinel_market.engine.models.base_model import missing_disk_bytes, require_base_model
 from sentinel_market.train.output.folder import CARD_FILE, find_base, require_empty_folder, staging_folder, write_model
-from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.output.record import RunRecord, WeightType, read_record
 from sentinel_market.train.output.verify import find_changes
-from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, read_tensors
+from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, read_tensors, rename_adapter_tensors
 from sentinel_market.utils.errors import ConfigError
 
 
-def merge_result(folder: Path, out: Path, base: Path | None = None) -> RunRecord:
+def merge_result(folder: Path, out: Path, base: Path | None = None, *, dtype: WeightType | None = None) -> RunRecord:
     """Write the merged model of an adapter's result into `out`.
 
     Args:
         folder: An unchanged result with an adapter.
         out: A new or empty folder.
         base: A folder with the base model. It is needed only if that is neither stored here nor on the Hub.
+        dtype: The type of the merged weights. The default is that of the base model.
 
     Raises:
         ConfigError: The result has no adapter or was changed, `out` is in use, or the base is not the run's.
@@ -42,12 +43,16 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> RunRecord
     if base or (not model.is_on_hub and missing_disk_bytes(model)):
         model, _ = find_base(model, base)
     require_base_model(model)
-    merged = record.model_copy(update={"merged": True, "source": replace(record.source, model=model.name)})
+    source = replace(record.source, model=model.name)
+    merged = record.model_copy(
+        update={"merged": True, "dtype": dtype, "source": source, "folder_name": out.resolve().name}
+    )
+    trained = rename_adapter_tensors(model, read_tensors(folder, ADAPTER_FILE))
     with staging_folder(out) as staging:
         for name in record.files.keys() - {ADAPTER_FILE, ADAPTER_CONFIG_FILE, CARD_FILE}:
             (staging / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(folder / name, staging / name)
-        write_model(staging, merged, read_tensors(folder, ADAPTER_FILE))
+        write_model(staging, merged, trained)
     return read_record(out)
 
 

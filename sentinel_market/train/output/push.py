@@ -11,15 +11,14 @@ from typing import Final
 
 from sentinel_market.engine.models.hub import TOKENIZER_FILES, HubUnreachableError
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE
-from sentinel_market.train.output.folder import CARD_FILE
+from sentinel_market.train.output.folder import CARD_FILE, CURVE_FILE
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _WEIGHT_FILES: Final = (ADAPTER_FILE, ADAPTER_CONFIG_FILE, FULL_MODEL_FILES, INDEX_FILE, "config.json")
-_CURVE_FILES: Final = ("loss.csv", "reward.csv")
-_RESULT_FILES: Final = (*_WEIGHT_FILES, *TOKENIZER_FILES, "generation_config.json", CARD_FILE, *_CURVE_FILES)
+_RESULT_FILES: Final = (*_WEIGHT_FILES, *TOKENIZER_FILES, "generation_config.json", CARD_FILE, CURVE_FILE)
 
 
 def push_model(folder: Path, repository: str, *, public: bool = False) -> str:

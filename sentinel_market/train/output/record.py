@@ -6,19 +6,20 @@ import hashlib
 import json
 import operator
 import shlex
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic_core import from_json
 
 from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.engine.config.spec import Digest, ModelSection, StartSection, TrainSpec
-from sentinel_market.engine.config.tool_format import ToolFormat
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.text import escape_controls, format_count
 
 RECORD_FILE: Final = "run.json"
 BEST_FOLDER: Final = "best"
@@ -31,10 +32,26 @@ SAMPLES_FILE: Final = "samples.jsonl"
 """Validation prompts, with the answers of the model before and after training."""
 # The majority baseline is shown only if it reaches this share.
 _NOTABLE_MAJORITY: Final = 0.1
-# Marks the fields that older releases did not write. `verify` serializes a record again, and needs the same bytes.
 _OMIT_UNSET: Final = Field(exclude_if=operator.not_)
 _MAX_FILE_BYTES: Final = 1 << 30
+# The fields of releases 0.28 and 0.29 that only DPO and GRPO needed, by their place in the record.
+_OLD_RECORD_FIELDS: Final = ("first_reward", "last_reward")
+_OLD_SOURCE_FIELDS: Final = ("tool_format",)
+_OLD_POINT_FIELDS: Final = ("accuracy", "reward")
+_OLD_TRAINING_FIELDS: Final = (
+    "objective",
+    "objective_args",
+    "sampling",
+    "loss_type",
+    "scale_rewards",
+    "mask_truncated_completions",
+)
 _Model = TypeVar("_Model", bound=BaseModel)
+WeightType = Literal["float32", "bfloat16", "float16"]
+
+
+class RemovedObjectiveError(ConfigError):
+    """A result was trained with DPO or GRPO, by release 0.29 or an earlier one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +75,6 @@ class RunSources:
         chat: Whether the examples went through the chat template.
         chat_template: The template that has replaced the model's while the data was tokenized, if any.
         saved_template: The template to write into a result's `chat_template.jinja`, from which prompts are formatted.
-        tool_format: How the template writes calls, if the prompts have tools.
         adapter: The adapter from which the training started.
         options: The options that a continued run needs in the form in which they were given.
         warnings: The warnings about the data and the starting weights, which the result inherits.
@@ -82,7 +98,6 @@ class RunSources:
     chat: bool = False
     chat_template: str | dict[str, str] = ""
     saved_template: str | dict[str, str] = ""
-    tool_format: ToolFormat | None = None
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
     warnings: Annotated[tuple[str, ...], _OMIT_UNSET] = ()
@@ -91,20 +106,22 @@ class RunSources:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric:
-    """The mean score of a reward on validation examples, before and after the run.
+    """The mean score of a metric on validation examples, before and after the run.
 
     Attributes:
         examples: The number of examples that have a score both before and after.
-        total_examples: The number of examples in the validation set, or 0 if it is unknown.
+        total_examples: The number of answers in the validation set, or 0 if it is unknown.
         cut_off: How many of the trained model's scored answers have reached the token limit.
+        cut_off_before: The same for the model before the run.
         majority: The share of the examples that have the most common reference answer, or 0 if no reference is
-            repeated or the reward uses no reference.
+            repeated or the metric uses no reference.
     """
 
     name: str
     examples: int
     total_examples: Annotated[int, _OMIT_UNSET] = 0
     cut_off: Annotated[int, _OMIT_UNSET] = 0
+    cut_off_before: Annotated[int, _OMIT_UNSET] = 0
     before: float
     after: float
     majority: float = 0.0
@@ -121,8 +138,8 @@ class TaskMetric:
         if self.majority >= _NOTABLE_MAJORITY:
             # This is the accuracy of a model that always gives the most common answer.
             text += f" (majority class: {100 * self.majority:.1f} %)"
-        if self.cut_off:
-            text += f"; the token limit cut off {self.cut_off:,} of the answers after training"
+        if self.cut_off or self.cut_off_before:
+            text += f"; the token limit cut off {self.cut_off_before:,} answers before and {self.cut_off:,} after"
         return text
 
 
@@ -131,15 +148,15 @@ class RunRecord(BaseModel):
 
     Attributes:
         version: The version of this format.
+        folder_name: The name of the folder for which the result was written, without its path, if it is known.
         end: The folder's checkpoint, as the `start` of a run that continues from it.
         first_loss: The training loss of the first step in nats, if it is known. With local steps, a round's mean.
         last_loss: The training loss of the last step in nats, if it is known.
-        first_reward: In GRPO, which has no loss, the mean reward of the first step, if it is known.
-        last_reward: The same for the last step.
-        validation: The evaluations on the validation data, oldest first.
+        validation: The evaluations, oldest first. Each covers the sequences that `validation_coverage` states.
         best_steps: The steps of the checkpoint in the subfolder `best`, if there is one.
         continues_from_best: Whether this checkpoint is not to be trusted, so that a continued run takes `best`.
         merged: Whether the adapter is merged into the base model.
+        dtype: The type of a merged model's weights. See `weight_type`.
         provenance: More rows for the table of the model card, by title. They replace rows with the same title.
         warnings: The sentences that a user must read before using the model.
         code: The versions of this package and of the libraries that compute.
@@ -152,21 +169,31 @@ class RunRecord(BaseModel):
     version: Literal[1] = 1
     spec: TrainSpec
     source: RunSources
+    folder_name: Annotated[str, _OMIT_UNSET] = ""
     end: StartSection
     first_loss: float | None = None
     last_loss: float | None = None
-    first_reward: float | None = None
-    last_reward: float | None = None
     validation: tuple[ValidationPoint, ...] = ()
     metrics: tuple[TaskMetric, ...] = ()
     best_steps: int | None = None
     continues_from_best: Annotated[bool, _OMIT_UNSET] = False
     merged: bool = False
+    dtype: Annotated[WeightType | None, _OMIT_UNSET] = None
     provenance: dict[str, str] = {}
     warnings: tuple[str, ...] = ()
     code: dict[str, str] = {}
     files: dict[str, Digest] = {}
     checksum: Digest = "0" * 64
+
+    @property
+    def title(self) -> str:
+        """The name of the model for people: that of its folder, or else that of its run. It is untrusted."""
+        return self.folder_name or self.spec.name
+
+    @property
+    def weight_type(self) -> WeightType:
+        """The type of the weights in the folder's files. Only a merged model can have 16 bits."""
+        return self.dtype if self.merged and self.dtype else "float32"
 
     @property
     def steps(self) -> int:
@@ -207,80 +234,78 @@ class RunRecord(BaseModel):
 
     @property
     def validation_loss(self) -> float | None:
-        """The validation loss of the folder's checkpoint, if it was measured."""
+        """The loss of the folder's checkpoint on the sequences of `validation_coverage`, if it was measured."""
         return self.validation_after.loss
 
     @property
-    def validation_reward(self) -> float | None:
-        """In GRPO, the mean validation reward of the folder's checkpoint, if it was measured."""
-        return self.validation_after.reward
-
-    @property
-    def accuracy(self) -> float | None:
-        """In DPO, the share of the validation pairs that the folder's checkpoint ranks correctly, if measured."""
-        return self.validation_after.accuracy
-
-    def describe_validation_coverage(self) -> str:
-        """Return the part of the validation set that each evaluation has measured, such as "64 of 400 sequences"."""
-        evaluated = self.spec.training.eval_sequences
-        total = self.source.validation_sequences
-        if not total:
-            return f"at most {evaluated:,} sequences"
-        coverage = f"{min(evaluated, total):,} of {total:,} sequences"
-        if self.source.validation_is_cut:
-            coverage += ", which are only the beginning of the validation data"
-        return coverage
-
-    def usage_hint(self, folder: Path) -> str:
-        """Return the line that shows how to try the result in a folder."""
-        hint = f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'
-        sampling = self.spec.training.sampling
-        if sampling and sampling.environment and sampling.environment.factory:
-            hint += """ --environment FILE.py:CLASS --row '{"column of reset": "value"}'"""
-        if sampling and sampling.environment and sampling.environment.functions:
-            hint += " --tool FILE.py:FUNCTION"
-        return hint
+    def validation_coverage(self) -> str:
+        """The part of the validation set that each evaluation has measured, such as "64 of 400 sequences"."""
+        return describe_coverage(self.spec, self.source)
 
     @property
     def first_and_last(self) -> dict[str, float | None]:
-        """The first and the last training loss, or in GRPO reward, by a phrase such as "in the first step"."""
-        first, last = self.first_loss, self.last_loss
-        if self.spec.training.main_metric == "reward":
-            first, last = self.first_reward, self.last_reward
+        """The first and the last training loss, by a phrase such as "in the first step"."""
         unit = "round" if self.spec.training.has_local_steps else "step"
-        return {f"in the first {unit}": first, f"in the last {unit}": last}
+        return {f"in the first {unit}": self.first_loss, f"in the last {unit}": self.last_loss}
 
     def to_bytes(self) -> bytes:
         """Return the content of `run.json`. Its checksum shows damage to the record itself."""
         content = self.model_dump(mode="json", exclude={"checksum"})
         del content["source"]["is_foreign"]
-        content["checksum"] = digest_blob(json.dumps(content).encode())
-        return json.dumps(content, indent=1).encode() + b"\n"
+        return _dump_with_checksum(content)
+
+
+def describe_coverage(spec: TrainSpec, source: RunSources) -> str:
+    """Return the part of the validation set that a run's evaluations measure, such as "64 of 400 sequences"."""
+    evaluated = spec.training.eval_sequences
+    total = source.validation_sequences
+    if not total:
+        return f"at most {format_count(evaluated, 'sequence')}"
+    coverage = f"{min(evaluated, total):,} of {format_count(total, 'sequence')}"
+    if source.validation_is_cut:
+        coverage += " from the beginning of the validation data"
+    return coverage
+
+
+def usage_hint(folder: Path) -> str:
+    """Return the line that shows how to try the result in a folder."""
+    return f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'
 
 
 def parse_result_file(path: Path, model: type[_Model]) -> _Model:
     """Parse an untrusted JSON file of a result. Raises ConfigError."""
-    if path.stat().st_size > _MAX_FILE_BYTES:
-        raise ConfigError(f"{path} is too large for a file of a result; get the folder again")
-    try:
-        return model.model_validate_json(path.read_bytes())
-    except ValidationError as error:
-        reason = escape_controls(error.errors()[0]["msg"][:200])
-        raise ConfigError(f"{path} is damaged or from another version ({reason}); get the folder again") from None
+    return _validate(path, _read_json(path), model)
 
 
 def read_record(folder: Path) -> RunRecord:
-    """Read the record of a result. Raises ConfigError, or SpecError for a spec that contradicts itself."""
+    """Read the record of a result, which may be from release 0.28 or later.
+
+    Raises:
+        RemovedObjectiveError: It is a result of DPO or GRPO.
+        ConfigError: The record is missing or damaged.
+        SpecError: Its spec contradicts itself.
+    """
     path = folder / RECORD_FILE
     if not path.is_file():
         if (folder / STATE_FOLDER).is_dir():
             raise ConfigError(f"the run in {folder} has no result yet; wait for it, or repeat its command to resume it")
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
-    record = parse_result_file(path, RunRecord)
+    content = _read_json(path)
+    with suppress(KeyError, TypeError, AttributeError):  # The validation reports a record of another shape.
+        _drop_old_fields(content, folder)
+    record = _validate(path, content, RunRecord)
     record.spec.checked()
     if not 0 <= record.steps <= record.spec.training.steps:
         raise ConfigError(f"{path} is damaged (it claims {record.steps} steps); get the folder again")
     return record
+
+
+def has_valid_checksum(folder: Path) -> bool:
+    """Return whether a record that `read_record` accepts still has the bytes with which it was written."""
+    path = folder / RECORD_FILE
+    content = _read_json(path)
+    content.pop("checksum", None)
+    return path.read_bytes() == _dump_with_checksum(content)
 
 
 def list_result_files(folder: Path) -> dict[str, Path]:
@@ -300,3 +325,51 @@ def digest_file(path: Path) -> str:
     """Return the BLAKE3 digest of a file of any size."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]
+
+
+def _dump_with_checksum(content: dict[str, Any]) -> bytes:
+    checksum = digest_blob(json.dumps(content).encode())
+    return json.dumps({**content, "checksum": checksum}, indent=1).encode() + b"\n"
+
+
+def _drop_old_fields(content: Any, folder: Path) -> None:
+    """Remove the fields that releases 0.28 and 0.29 wrote for DPO and GRPO. Raises RemovedObjectiveError."""
+    training = content["spec"]["training"]
+    objective = training.get("objective", "sft")
+    if objective in ("dpo", "grpo"):
+        raise RemovedObjectiveError(
+            f"{folder} is a result of {objective.upper()}, which release 0.29 reads and this release does not; "
+            "peft, TRL and --adapter still load its adapter (see docs/trl.md)"
+        )
+    if objective != "sft":  # The validation then refuses the field.
+        return
+    sections = [
+        (content, _OLD_RECORD_FIELDS),
+        (content["source"], _OLD_SOURCE_FIELDS),
+        (training, _OLD_TRAINING_FIELDS),
+    ]
+    sections += [(point, _OLD_POINT_FIELDS) for point in content["validation"]]
+    for section, names in sections:
+        for name in names:
+            section.pop(name, None)
+
+
+def _read_json(path: Path) -> Any:
+    if path.stat().st_size > _MAX_FILE_BYTES:
+        raise ConfigError(f"{path} is too large for a file of a result; get the folder again")
+    try:
+        return from_json(path.read_bytes())
+    except ValueError as error:
+        raise _make_damage_error(path, str(error)) from None
+
+
+def _validate(path: Path, content: object, model: type[_Model]) -> _Model:
+    try:
+        return model.model_validate_json(json.dumps(content))  # The strict sections accept their types only from JSON.
+    except ValidationError as error:
+        raise _make_damage_error(path, error.errors()[0]["msg"]) from None
+
+
+def _make_damage_error(path: Path, reason: str) -> ConfigError:
+    reason = escape_controls(reason[:200])
+    return ConfigError(f"{path} is damaged or from another version ({reason}); get the folder again")

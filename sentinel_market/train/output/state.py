@@ -3,7 +3,6 @@
     OUT/run-state/
         state.json      The `RunState`. It is replaced last, so a crash leaves a complete checkpoint.
         blobs/          The newest and the best checkpoint.
-        rollouts/       The sampled episodes of GRPO.
         trained-rows/   In a second stage, the rows on which the earlier stages have trained.
         scratch/        A result or a checkpoint that is being written or deleted.
         lock
@@ -47,7 +46,6 @@ class RunState(BaseModel):
         training: The hyperparameters that the planner has chosen. Another machine would choose others.
         checkpoint: The digest of the manifest of the checkpoint after `steps`, or None before the first step.
         metrics: The metrics of each step, or of each round of a swarm. See `LocalRun.metrics`.
-        sampled_step: In GRPO, the last step whose rollouts were saved, or 0.
         start_rows: See `DeviceTrainer`.
         result_names: The entries of the output folder that belong to a result of this run, and not to the user.
     """
@@ -61,7 +59,6 @@ class RunState(BaseModel):
     checkpoint: Digest | None
     metrics: dict[int, StepMetrics]
     validation: tuple[ValidationPoint, ...]
-    sampled_step: int
     start_rows: int | None = None
     result_names: tuple[str, ...]
 
@@ -87,11 +84,6 @@ class RunFolder:
     """The output folder of a local run. Hold its `lock` to call a method that writes."""
 
     path: Path
-
-    @property
-    def rollouts(self) -> Path:
-        """The folder of GRPO's rollouts, until they are copied into the result."""
-        return self._state_folder / "rollouts"
 
     @property
     def trained_rows(self) -> Path:
@@ -247,8 +239,8 @@ class RunFolder:
 
     def _damage_error(self) -> ConfigError:
         return ConfigError(
-            f"{self._state_folder} is damaged or from another version; copy it again, pass a result or a checkpoint "
-            "of the run to `sentinel job continue`, or name a new or empty folder"
+            f"{self._state_folder} is damaged or from another version; resume it with the release that started it, "
+            "pass a result or a checkpoint of the run to `sentinel job continue`, or name a new or empty folder"
         )
 
 

@@ -22,11 +22,10 @@ class RunStore:
 
     folder: Path
 
-    def save(self, spec: TrainSpec, source: RunSources, data: bytes, *, reward_data: bytes = b"") -> None:
+    def save(self, spec: TrainSpec, source: RunSources, data: bytes) -> None:
         """Keep the data and the sources of a run that is about to start."""
-        for digest, content in ((spec.data.digest, data), (spec.data.reward_digest, reward_data)):
-            if content and self.read(digest) is None:
-                write_atomically(self.folder / digest, content)
+        if self.read(spec.data.digest) is None:
+            write_atomically(self.folder / spec.data.digest, data)
         write_atomically(self._source_file(spec), _SOURCE.dump_json(source))
 
     def read(self, digest: str) -> bytes | None:

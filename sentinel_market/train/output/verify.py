@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from torch import Tensor
 
+from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import has_frozen_embedding
+from sentinel_market.engine.models.tensor_names import WRAPPED_PREFIX
 from sentinel_market.train.output import weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
@@ -20,14 +23,15 @@ from sentinel_market.train.output.record import (
     RECORD_FILE,
     RunRecord,
     digest_file,
+    has_valid_checksum,
     list_result_files,
     read_record,
 )
 from sentinel_market.utils.errors import MalformedError, UserError
 
 _NOT_IN_CHECKPOINT: Final = re.compile(
-    r"README\.md|(loss|reward)\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
-    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|rollouts/step-\d+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
+    r"README\.md|loss\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
+    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
 )
 """The files that a result may have besides its weights. Any other could change what `transformers` loads."""
 _BLOB: Final = re.compile(rf"({BEST_FOLDER}/)?{BLOBS_FOLDER}/[0-9a-f]{{64}}")
@@ -53,7 +57,7 @@ def find_changes(folder: Path) -> list[str]:
 
 
 def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
-    if (folder / RECORD_FILE).read_bytes() != record.to_bytes():
+    if not has_valid_checksum(folder):
         yield f"{RECORD_FILE} was changed"
     present = list_result_files(folder)
     yield from (f"{name} was added" for name in present if name not in record.files and not _BLOB.fullmatch(name))
@@ -83,15 +87,14 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
     if model.is_lora:
         adapter = folder / MERGED_ADAPTER if record.merged else folder
         checked |= {adapter / weights.ADAPTER_FILE, adapter / weights.ADAPTER_CONFIG_FILE}
-        yield from _compare_tensors(weights.read_tensors(adapter, weights.ADAPTER_FILE), trained.items())
-        folder_key = "" if model.is_on_hub else "base_model_name_or_path"
-        yield from _compare_settings(adapter / weights.ADAPTER_CONFIG_FILE, weights.adapter_config(model), folder_key)
+        yield from _compare_adapter(adapter, model, trained)
     if record.merged or model.method == "full":
+        dtype = record.weight_type
         checked |= {*folder.glob(weights.FULL_MODEL_FILES), folder / weights.INDEX_FILE, folder / "config.json"}
         yield from _compare_tensors(
-            weights.read_tensors(folder, weights.FULL_MODEL_FILES), weights.full_model_tensors(model, trained)
+            weights.read_tensors(folder, weights.FULL_MODEL_FILES), weights.full_model_tensors(model, trained, dtype)
         )
-        yield from _compare_settings(folder / "config.json", weights.full_model_config(model))
+        yield from _compare_settings(folder / "config.json", weights.full_model_config(model, dtype))
         if (folder / weights.INDEX_FILE).exists():
             weight_map = {}
             for path in folder.glob(weights.FULL_MODEL_FILES):
@@ -102,6 +105,16 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
         is_in_best = record.has_best and name.startswith(f"{BEST_FOLDER}/")
         if path not in checked and not is_in_best and not _NOT_IN_CHECKPOINT.fullmatch(name):
             yield f"{name} was added"
+
+
+def _compare_adapter(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[str]:
+    tensors = weights.read_tensors(folder, weights.ADAPTER_FILE)
+    # Releases up to 0.29 wrote the adapter of a multimodal model only for its causal class, if it has one.
+    if weights.has_causal_class(model) and not any(WRAPPED_PREFIX in name for name in tensors):
+        model = replace(model, tensor_prefix=None)
+    yield from _compare_tensors(tensors, weights.adapter_file_tensors(model, trained).items())
+    folder_key = "" if model.is_on_hub else "base_model_name_or_path"
+    yield from _compare_settings(folder / weights.ADAPTER_CONFIG_FILE, weights.adapter_config(model), folder_key)
 
 
 def _compare_tensors(tensors: dict[str, Tensor], expected: Iterable[tuple[str, Tensor]]) -> Iterator[str]:

@@ -10,8 +10,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import torch
 from safetensors import SafetensorError
@@ -22,9 +23,11 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.adapters import TOKEN_ROWS
 from sentinel_market.engine.models.architecture import get_meta_model, stored_name
 from sentinel_market.engine.models.families import get_family
-from sentinel_market.engine.models.layout import flat_size, get_parameter_specs
+from sentinel_market.engine.models.layout import embedding_and_head_names, flat_size, get_parameter_specs
 from sentinel_market.engine.models.quantized_base import load_decoded
+from sentinel_market.engine.models.store import load_base_weight
 from sentinel_market.engine.models.tensor_names import WRAPPED_PREFIX, is_wrapped
+from sentinel_market.train.output.record import WeightType
 from sentinel_market.utils.errors import ConfigError
 
 ADAPTER_FILE: Final = "adapter_model.safetensors"
@@ -35,6 +38,10 @@ SHARD_BYTES = 2 << 30
 """This many bytes of a merged model are in memory at once, besides the tensor that is being merged."""
 _MERGE_ROWS: Final = 32
 """This many rows of a matrix are merged at once. Their sums in fp64 then stay in the processor's cache."""
+WEIGHT_TYPES: Final[Mapping[torch.dtype, WeightType]] = {getattr(torch, name): name for name in get_args(WeightType)}
+_PEFT_PREFIX: Final = "base_model.model."
+_DECODER_PREFIX: Final = re.compile(r"base_model\.model\.(model\.language_model|language_model\.model|model)\.")
+"""How `peft` names the decoder in a multimodal class, in such a class of transformers 4.51, and in a causal class."""
 
 
 def _name_in_file(model: ModelSection, name: str) -> str:
@@ -42,13 +49,50 @@ def _name_in_file(model: ModelSection, name: str) -> str:
     if ".lora_" not in name:
         return stored_name(model, name)
     name = name.replace(".default", "").replace(TOKEN_ROWS, "token_adapter.trainable_tokens_delta")
-    if loads_with_wrapper(model) and name.startswith("model."):
-        name = WRAPPED_PREFIX + name.removeprefix("model.")
-    return f"base_model.model.{name}"
+    return _with_own_prefix(model, _PEFT_PREFIX + name)
+
+
+def _with_own_prefix(model: ModelSection, name: str) -> str:
+    """Return the name of an adapter's tensor in the class that the base model's `config.json` names."""
+    match = _DECODER_PREFIX.match(name)
+    if match is None:
+        return name
+    return _PEFT_PREFIX + (WRAPPED_PREFIX if is_wrapped(model) else "model.") + name[match.end() :]
+
+
+def rename_adapter_tensors(model: ModelSection, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return an adapter of the causal or the multimodal class with the names that `trained_tensors` gives.
+
+    Raises:
+        ConfigError: The adapter has different values of a tensor for the two classes.
+    """
+    renamed: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        first = renamed.setdefault(_with_own_prefix(model, name), tensor)
+        if first is not tensor and not torch.equal(first.float(), tensor.float()):
+            raise ConfigError(f"the adapter has two different tensors for {name!a:.120}; save it again with peft")
+    return renamed
+
+
+def adapter_file_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the content of `ADAPTER_FILE`. If the base has a causal and a multimodal class, each finds its own names.
+
+    `peft` does not translate the names of one class to the other, and leaves the model unchanged if it misses them.
+    """
+    tensors = rename_adapter_tensors(model, trained)
+    if has_causal_class(model):
+        causal = rename_adapter_tensors(replace(model, tensor_prefix=None), trained)
+        tensors |= {name: tensor.clone() for name, tensor in causal.items()}  # safetensors refuses shared memory.
+    return tensors
+
+
+def has_causal_class(model: ModelSection) -> bool:
+    """Return whether the base model is multimodal, and `AutoModelForCausalLM` loads it without its image encoder."""
+    return is_wrapped(model) and get_family(model).loads_unwrapped
 
 
 def loads_with_wrapper(model: ModelSection) -> bool:
-    """Return whether `transformers` loads the base model with its image encoder, which the adapter's names reflect."""
+    """Return whether `transformers` loads the base model only together with its image encoder."""
     return is_wrapped(model) and not get_family(model).loads_unwrapped
 
 
@@ -67,42 +111,68 @@ def trained_shapes(model: ModelSection) -> dict[str, tuple[int, ...]]:
 
 
 def flatten_tensors(model: ModelSection, tensors: Mapping[str, Tensor], stage: int = 0, num_stages: int = 1) -> Tensor:
-    """Join the trained tensors of a stage into one flat vector. Raises ConfigError if one is missing or wrong."""
+    """Join the trained tensors of a stage into one fp32 vector. Raises ConfigError if one is missing or wrong."""
+    tensors = rename_adapter_tensors(model, tensors)
     flat = torch.zeros(flat_size(model, stage, num_stages))
     for spec in get_parameter_specs(model, stage, num_stages):
         name = _name_in_file(model, spec.name)
         tensor = tensors.get(name)
-        if tensor is None or tensor.shape != spec.shape or tensor.dtype != flat.dtype:
-            raise ConfigError(f"the weights have no fp32 {name} {list(spec.shape)}; get the folder again")
+        if tensor is None or tensor.shape != spec.shape or tensor.dtype not in WEIGHT_TYPES:
+            raise ConfigError(f"the weights have no floating-point {name} {list(spec.shape)}; get the folder again")
         spec.view(flat).copy_(tensor)
     return flat
 
 
-def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """Yield all parameters in fp32, with the adapters merged in. Raises ConfigError if the base is missing.
+def read_base_type(model: ModelSection) -> WeightType:
+    """Return the type of the base model's embedding, which is never quantized. Raises ConfigError if it is missing."""
+    embedding, _ = embedding_and_head_names(model)
+    return WEIGHT_TYPES[load_base_weight(model, embedding).dtype]
+
+
+def full_model_tensors(
+    model: ModelSection, trained: Mapping[str, Tensor], dtype: WeightType = "float32"
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield all parameters, with the adapters merged in. Each is computed in fp32, and rounded once to `dtype`.
+
+    Raises:
+        ConfigError: The base is missing, or a weight is too large for the type.
+    """
+    for name, _ in get_meta_model(model).named_parameters():
+        if ".lora_" in name:
+            continue
+        saved = _name_in_file(model, name)
+        weight = trained[saved] if saved in trained else _merge_parameter(model, name, trained)
+        if dtype != "float32" and not _needs_fp32(model, name, weight):
+            weight = weight.to(getattr(torch, dtype))
+            if not weight.isfinite().all():
+                raise ConfigError(f"the tensor {saved} has values that {dtype} cannot hold; use --dtype float32")
+        yield saved, weight
+
+
+def _needs_fp32(model: ModelSection, name: str, weight: Tensor) -> bool:
+    """Return whether a 16-bit base keeps this parameter in fp32, as Qwen3.5 does with the decay rates of its state."""
+    is_vector = weight.ndim < 2
+    return is_vector and load_base_weight(model, name).dtype == torch.float32 and read_base_type(model) != "float32"
+
+
+def _merge_parameter(model: ModelSection, name: str, trained: Mapping[str, Tensor]) -> Tensor:
+    """Return a frozen parameter in fp32, with its adapter and its trained rows.
 
     A 4-bit base is dequantized first, because the adapters were trained on the dequantized values.
     """
     transformer = get_meta_model(model)
-    for name, _ in transformer.named_parameters():
-        if ".lora_" in name:
-            continue
-        saved = _name_in_file(model, name)
-        if saved in trained:
-            yield saved, trained[saved]
-            continue
-        weight = load_decoded(model, name)
-        owner, _, kind = name.rpartition(".")
-        if kind == "weight" and hasattr(transformer.get_submodule(owner), TOKEN_ROWS):
-            weight[list(model.trainable_tokens)] = trained[_name_in_file(model, f"{owner}.{TOKEN_ROWS}")]
-        while owner.endswith(".base_layer"):  # `peft` wraps experts once per matrix, so wrappers can be nested.
-            owner = owner.removesuffix(".base_layer")
-            layer = transformer.get_submodule(owner)
-            if kind == getattr(layer, "parameter_name", "weight"):
-                down = trained[_name_in_file(model, f"{owner}.lora_A.weight")]
-                up = trained[_name_in_file(model, f"{owner}.lora_B.weight")]
-                _merge_adapter(model, layer, weight, down=down, up=up)
-        yield saved, weight
+    weight = load_decoded(model, name)
+    owner, _, kind = name.rpartition(".")
+    if kind == "weight" and hasattr(transformer.get_submodule(owner), TOKEN_ROWS):
+        weight[list(model.trainable_tokens)] = trained[_name_in_file(model, f"{owner}.{TOKEN_ROWS}")]
+    while owner.endswith(".base_layer"):  # `peft` wraps experts once per matrix, so wrappers can be nested.
+        owner = owner.removesuffix(".base_layer")
+        layer = transformer.get_submodule(owner)
+        if kind == getattr(layer, "parameter_name", "weight"):
+            down = trained[_name_in_file(model, f"{owner}.lora_A.weight")]
+            up = trained[_name_in_file(model, f"{owner}.lora_B.weight")]
+            _merge_adapter(model, layer, weight, down=down, up=up)
+    return weight
 
 
 def _merge_adapter(model: ModelSection, layer: Any, weight: Tensor, *, down: Tensor, up: Tensor) -> None:
@@ -136,8 +206,9 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
     """Return the settings that affect the adapter's output. All others have the defaults of `peft`."""
     config = get_meta_model(model).peft_config["default"]
     target_modules: str | list[str] = sorted(config.target_modules)
-    if target_modules and loads_with_wrapper(model):  # The image encoder has modules of the same names.
-        target_modules = rf"{re.escape(WRAPPED_PREFIX)}layers\..*\.({'|'.join(target_modules)})"
+    if target_modules and is_wrapped(model):  # The image encoder has modules of the same names.
+        decoder = r"model\.(language_model\.)?" if has_causal_class(model) else re.escape(WRAPPED_PREFIX)
+        target_modules = rf"{decoder}layers\..*\.({'|'.join(target_modules)})"
     settings = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -156,14 +227,14 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
     return settings
 
 
-def full_model_config(model: ModelSection) -> dict[str, Any]:
+def full_model_config(model: ModelSection, dtype: WeightType = "float32") -> dict[str, Any]:
     """Return the content of `config.json`, for transformers 4.57 and 5."""
     transformer = get_meta_model(model)
     return {
         **json.loads(model.architecture),
         **_legacy_rope_settings(getattr(transformer.config, "rope_parameters", None), transformer.config.model_type),
         "architectures": [type(transformer).__name__],
-        "dtype": "float32",
+        "dtype": dtype,
     }
 
 
@@ -190,11 +261,13 @@ def _legacy_rope_settings(rope: Mapping[str, Any] | None, family: str) -> dict[s
 def write_adapter(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
     """Write an adapter as `peft` does."""
     folder.mkdir(exist_ok=True)
-    _save(folder / ADAPTER_FILE, dict(trained))
+    _save(folder / ADAPTER_FILE, adapter_file_tensors(model, trained))
     write_json(folder / ADAPTER_CONFIG_FILE, adapter_config(model))
 
 
-def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
+def write_full_model(
+    folder: Path, model: ModelSection, trained: Mapping[str, Tensor], dtype: WeightType = "float32"
+) -> None:
     """Write all weights into a single file, or into several with an index."""
     weight_map: dict[str, str] = {}
     shard: dict[str, Tensor] = {}
@@ -206,7 +279,7 @@ def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Te
         weight_map.update(dict.fromkeys(shard, file))
         shard.clear()
 
-    for name, tensor in full_model_tensors(model, trained):
+    for name, tensor in full_model_tensors(model, trained, dtype):
         if shard and sum(part.nbytes for part in (*shard.values(), tensor)) > SHARD_BYTES:
             save_shard()
         shard[name] = tensor
@@ -215,7 +288,7 @@ def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Te
         write_json(folder / INDEX_FILE, {"metadata": {}, "weight_map": weight_map})
     else:
         _save(folder / "model.safetensors", shard)
-    write_json(folder / "config.json", full_model_config(model))
+    write_json(folder / "config.json", full_model_config(model, dtype))
 
 
 def _save(path: Path, tensors: dict[str, Tensor]) -> None:

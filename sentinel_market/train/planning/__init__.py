@@ -1,7 +1,7 @@
 """Resolves a user's options into a `TrainSpec`. No weights are downloaded.
 
-1. `prepare.prepare_run` checks the model and tokenizes the data, with `data`, `targets`, `tokens`, `sampling` and
-   `adapter`. `continuation` does the same from a result. Both give a `plan.PreparedRun`, which suits any machine.
+1. `prepare.prepare_run` checks the model and tokenizes the data, with `data`, `targets`, `tokens` and `adapter`.
+   `continuation` does the same from a result. Both give a `plan.PreparedRun`, which suits any machine.
 2. `local.plan_locally` measures this machine, and takes the first spec from `fitting` that fits it.
    `hyperparameters` chooses the defaults from the times of `estimates.workload`.
    `resume.plan_or_resume` wraps this step: it chooses the output folder, and keeps an interrupted run's choices.

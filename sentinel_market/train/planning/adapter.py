@@ -1,4 +1,4 @@
-"""Plans a run that starts from an adapter: its LoRA settings, its first checkpoint and its reference model."""
+"""Plans a run that starts from an adapter: its LoRA settings and its first checkpoint."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec
-from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.adapter import Adapter
@@ -44,14 +43,8 @@ def require_same_settings(asked: ModelSection, fitted: ModelSection, options: Tr
             raise ConfigError(f"{name} is set by the adapter and cannot be {getattr(options, name)}; remove it")
 
 
-def list_warnings(
-    adapter: Adapter, fitted: ModelSection, options: TrainOptions, *, untrained_tokens: tuple[int, ...]
-) -> tuple[str, ...]:
-    """Return the warnings about an adapter that has the right shapes.
-
-    Args:
-        untrained_tokens: The tokens that the run would train without the adapter.
-    """
+def list_warnings(adapter: Adapter, fitted: ModelSection, options: TrainOptions) -> tuple[str, ...]:
+    """Return the warnings about an adapter that has the right shapes."""
     warnings = [f"About the adapter: {warning}" for warning in adapter.warnings]
     base = adapter.config.base_model_name_or_path or ""
     revision = adapter.config.revision
@@ -70,20 +63,7 @@ def list_warnings(
             f"The adapter names the revision {revision!a:.100} of its base model, which this run does not use. If "
             "you trust that revision, pass it with --revision."
         )
-    missing = set(untrained_tokens) - set(fitted.trainable_tokens)
-    if missing:
-        warnings.append(
-            f"Neither the model nor the adapter has learned the end-of-turn token {min(missing)}, so answers may not "
-            "stop. Merge the adapter first, and pass the merged folder as the model."
-        )
     return tuple(warnings)
-
-
-def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, options: TrainOptions) -> Corpus:
-    """Return the data with the adapter, if the objective compares the model with a reference."""
-    if not options.uses_reference_model:
-        return corpus
-    return replace(corpus, reference_adapter=flatten_tensors(model, adapter.tensors))
 
 
 def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[Blob, ...]:

@@ -9,8 +9,7 @@ Each option's `inherit` says whether the new run keeps the earlier value.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
@@ -18,8 +17,7 @@ from typing import Any, Final
 
 from sentinel_market.engine.compute.device import list_devices
 from sentinel_market.engine.config.fields import DATA, get_options, validate_values
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.engine.config.spec import ModelSection, StartSection, TrainSpec
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.shards import has_local_shards
 from sentinel_market.engine.models.architecture import normalize_architecture
@@ -28,15 +26,13 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.output.blobs import has_optimizer_state, read_checkpoint_blobs
-from sentinel_market.train.output.folder import find_base
+from sentinel_market.train.output.folder import find_base, find_first_folder
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.train.planning.data import absolute_name, prepare_again, rebuild_data, validation_name
+from sentinel_market.train.planning.data import prepare_again, rebuild_data
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
-from sentinel_market.train.planning.sampling import reload_code
-from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
@@ -52,17 +48,23 @@ class EarlierRun:
     Attributes:
         source: The local names of its model and its data.
         data: Its tokenized data, or None if no copy is left.
-        reward_data: In GRPO, the private part of that data, or None if this machine has no copy.
         start: The digest of the checkpoint, and the steps and sequences that led to it.
         blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
+        folder: The folder of its result on this machine, if that is known. It may not exist.
     """
 
     spec: TrainSpec
     source: RunSources
     data: bytes | None = field(repr=False)
-    reward_data: bytes | None = field(default=None, repr=False)
     start: StartSection
     blobs: tuple[Blob, ...] = field(repr=False)
+    folder: Path | None = None
+
+    def choose_default_folder(self, new_name: str | None) -> Path:
+        """Return the `TrainRequest.default_folder` of a run that continues this one, and may have a new name."""
+        if new_name or self.folder is None:
+            return Path(new_name or self.spec.name)
+        return find_first_folder(self.folder)
 
 
 def read_earlier_run(result: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
@@ -91,9 +93,9 @@ def read_earlier_run(result: Path, store: RunStore, *, best: bool = False) -> Ea
         spec=record.spec,
         source=source,
         data=store.read(record.spec.data.digest),
-        reward_data=store.read(record.spec.data.reward_digest),
         start=record.end,
         blobs=tuple(blobs),
+        folder=result,
     )
 
 
@@ -138,12 +140,6 @@ def prepare_continuation(
     changes = {name: value for name, value in changes.items() if value is not None or name not in _SCHEDULE_OPTIONS}
     data = changes.pop("data", None)
     changes = validate_values(options_class, changes)
-    if spec.training.sampling and data is not None:  # GRPO has no second stage, so this is a copy of the same data.
-        given = {name: changes.pop(name) for name in _SOURCE_OPTIONS if name in changes}
-        given["validation"] = validation_name(given.get("validation", earlier.source.validation))
-        source = replace(earlier.source, data=absolute_name(data), **given)
-        earlier = replace(earlier, source=source, reward_data=None)
-        data = None
     inherited = _inherit_values(earlier, options_class)
     is_second_stage = data is not None or changes.get("seq_len") not in (None, spec.model.seq_len)
     _require_changeable(earlier, changes, inherited, options_class=options_class, is_second_stage=is_second_stage)
@@ -179,6 +175,7 @@ def prepare_continuation(
     examples = request.shape.examples_in(spec.training.batch_size) * spec.parallelism.devices
     batch_size = changes.get("batch_size", max(1, examples // num_batches))
     request = replace(request, start=start, options=replace(options, batch_size=batch_size))
+    request = replace(request, preferred_folder=earlier.choose_default_folder(changes.get("name")))
     return replace(run, request=request, start_blobs=earlier.blobs)
 
 
@@ -195,10 +192,9 @@ def _require_changeable(
         declared = get_options(options_class)[name]
         if is_second_stage and declared.group == DATA:
             continue
-        is_fixed = declared.inherit == "fixed" or (earlier.spec.training.sampling and name == "max_tokens")
         # The user may repeat a fixed option, either as it was resolved or as it was first given.
         earlier_values = (_as_list(inherited.get(name)), earlier.source.options.get(name))
-        if is_fixed and _as_list(value) not in earlier_values:
+        if declared.inherit == "fixed" and _as_list(value) not in earlier_values:
             problem = escape_controls(f"{name} cannot become {value!r:.80} in a continued run")
             way_out = "add --data" if declared.group == DATA else "start a new run with --adapter"
             raise ConfigError(f"{problem}; remove it, or {way_out}")
@@ -235,8 +231,6 @@ def _prepare_second_stage(
     # These options are used only to read the data, so the budget replaces the length of the run.
     values = values | {"steps": None, "epochs": None, "tokens": budget}
     options = type(options)(**values)
-    if options.objective != "sft":
-        raise ConfigError(f"{options.objective} cannot change --data or --seq-len; start a new run with --adapter")
     if not source.model:
         raise ConfigError("this job was posted from another machine; continue from its result folder")
     earlier_data = (*source.earlier_data, earlier.spec.data.digest)
@@ -249,61 +243,21 @@ def _prepare_second_stage(
 
 
 def _prepare_same_data(earlier: EarlierRun, options: TrainOptions, *, dry_run: bool) -> PreparedRun:
-    """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
+    """Take over the earlier run's data. If no copy of the data is left, it is tokenized again."""
     spec = earlier.spec
-    sampling = spec.training.sampling
     if spec.data.shards and not spec.data.shard_bytes:
         raise ConfigError("the earlier run's data has the shards of an earlier version; name the data with --data")
     corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
-    corpus = corpus.with_reward_data(earlier.reward_data or b"")
-    if sampling and not corpus.vocabulary.size:
-        corpus = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).corpus
     data = earlier.data or corpus.to_bytes()
-    # The data holds the starting adapter only if the first run needed it as its reference model.
-    if earlier.source.adapter and options.uses_reference_model != spec.training.uses_reference_model:
-        raise ConfigError(
-            "beta cannot change from or to 0 in a run that began with an adapter; start a new run with --adapter"
-        )
-
-    graders: tuple[Grader, ...] = ()
-    environment = None
-    if sampling is not None:
-        graders, environment = reload_code(sampling, **options.code)
-        sampling = replace(sampling, environment=environment.spec if environment else None)
-        sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
     if options.metrics or not (dry_run or has_local_shards(corpus)):
-        samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).samples
+        samples = prepare_again(spec, earlier.source).samples
     return PreparedRun(
-        request=make_request(spec.model, corpus, data, options=options, sampling=sampling),
+        request=make_request(spec.model, corpus, data, options=options),
         source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, type(options))),
         data=data,
-        reward_data=corpus.reward_data,
         samples=tuple(samples),
-        graders=graders,
-        environment=environment,
     )
-
-
-def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> SamplingSection:
-    """Return the section with new reward functions or weights.
-
-    The kinds of rewards cannot change, because they decided which rows and columns the tokenized data has.
-
-    Raises:
-        ConfigError: Something else has changed.
-    """
-
-    def list_kinds(rewards: Sequence[Reward]) -> Counter[Reward | None]:
-        return Counter(None if reward.is_python else replace(reward, weight=1.0) for reward in rewards)
-
-    if list_kinds(rewards) != list_kinds(sampling.rewards):
-        earlier = escape_controls(", ".join(map(str, sampling.rewards)))
-        raise ConfigError(
-            f"of the rewards {earlier}, a continued run can change only the weights and replace the Python functions; "
-            "pass a --reward for each function, or start a new run with --adapter"
-        )
-    return replace(sampling, rewards=tuple(rewards))
 
 
 def _inherit_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dict[str, Any]:

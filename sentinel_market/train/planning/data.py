@@ -9,13 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torch import Tensor
-
-from sentinel_market.engine.config.objectives import OBJECTIVES, ObjectiveName
-from sentinel_market.engine.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
-from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.engine.models.architecture import max_seq_len
 from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.engine.models.families import get_family
@@ -23,16 +19,12 @@ from sentinel_market.train.data import cache
 from sentinel_market.train.data.estimate import SAMPLE_TOKENS, estimate_data
 from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list, open_sources
 from sentinel_market.train.data.prepare import PreparedData, prepare
-from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.settings import DataSettings, MixSettings, RowSettings, SequenceSettings, SplitSettings
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.trained_rows import TrainedRows
-from sentinel_market.train.output.adapter import read_adapter
 from sentinel_market.train.output.record import RunSources
-from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.planning.plan import DataShape
-from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DiskError
 from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import escape_controls
@@ -54,8 +46,6 @@ def prepare_data(
     prompt: str = "",
     completion: str = "",
     seed: int,
-    objective: ObjectiveName,
-    sampling: SamplingSection | None = None,
     dry_run: bool = False,
 ) -> PreparedData:
     """Turn data into the sequences of a model. A `seq_len` of 0 is chosen from the data.
@@ -76,13 +66,8 @@ def prepare_data(
         ConfigError: The data or the tokenizer cannot be used.
         DiskError: The cache's disk is full or broken.
     """
-    task = None
-    if sampling is not None:
-        vocabulary = make_vocabulary(tokenizer, model.vocab_size)
-        task = PromptTask(sampling=sampling, vocabulary=vocabulary)
-    pairs = OBJECTIVES[objective].uses_pairs
     settings = DataSettings(
-        rows=RowSettings(mapping=mapping, prompt=prompt, completion=completion, pairs=pairs, task=task),
+        rows=RowSettings(mapping=mapping, prompt=prompt, completion=completion),
         mix=MixSettings(weights=weights, tokens=tokens),
         split=SplitSettings(validation=validation, earlier_data=earlier_data),
         sequences=SequenceSettings(
@@ -146,20 +131,11 @@ def _has_sound_files(corpus: Corpus) -> bool:
 
 def rebuild_data(spec: TrainSpec, source: RunSources) -> Corpus:
     """Return the corpus of an earlier run from its sources. Raises ConfigError if they have changed."""
-    reference = None
-    if source.adapter and spec.training.uses_reference_model:
-        try:
-            reference = flatten_tensors(spec.model, read_adapter(source.adapter).tensors)
-        except ConfigError:
-            raise ConfigError(
-                f"the earlier run's reference model, the adapter of {escape_controls(source.adapter)}, is not on this "
-                "machine; continue where the run was started"
-            ) from None
-    return prepare_again(spec, source, reference_adapter=reference).corpus
+    return prepare_again(spec, source).corpus
 
 
-def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Tensor | None) -> PreparedData:
-    """Like `rebuild_data`, but also return the validation samples. `reference_adapter` comes from the run's corpus."""
+def prepare_again(spec: TrainSpec, source: RunSources) -> PreparedData:
+    """Like `rebuild_data`, but also return the validation samples."""
     model, folder = resolve_model(spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model))
     try:
         prepared = prepare_data(
@@ -174,15 +150,8 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
             prompt=source.prompt,
             completion=source.completion,
             seed=spec.seed,
-            objective=spec.training.objective,
-            sampling=spec.training.sampling,
         )
-        prepared = replace(prepared, corpus=replace(prepared.corpus, reference_adapter=reference_adapter))
-        inputs = get_data_name(source.data)
-        if reference_adapter is not None:
-            inputs += f" or {source.adapter}"
-        has_same_rows = spec.data.reward_digest in ("", digest_blob(prepared.corpus.reward_data))
-        problem = "" if has_same_rows and prepared.corpus.digest == spec.data.digest else f"{inputs} has changed"
+        problem = "" if prepared.corpus.digest == spec.data.digest else f"{get_data_name(source.data)} has changed"
     except ConfigError as error:
         problem = str(error)
     if problem:
@@ -193,11 +162,11 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
     return prepared
 
 
-def measure_shape(corpus: Corpus, objective: ObjectiveName) -> DataShape:
+def measure_shape(corpus: Corpus) -> DataShape:
     """Count the sequences and the examples. With shards, the examples are estimated, and all rows count as full."""
     train = corpus.train
     # In a packed sequence, the first token of each further example is stored as a negative number.
-    packed_examples = 0 if OBJECTIVES[objective].uses_pairs else int((train.tokens < 0).sum())
+    packed_examples = int((train.tokens < 0).sum())
     return DataShape(
         sequences=corpus.num_rows,
         examples=(len(train) + packed_examples) * corpus.num_rows // len(train),

@@ -9,7 +9,6 @@ import math
 from dataclasses import fields, replace
 from typing import Final
 
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import (
     MAX_BATCH_SIZE,
     MAX_UPDATE_TOKENS,
@@ -23,9 +22,8 @@ from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 
-# The default batch, in examples, and for GRPO in prompts.
 _EXAMPLES_PER_STEP: Final = 8
-GROUPS_PER_STEP: Final = 4
+"""The default batch, in examples."""
 _MIN_STEPS: Final = 24
 """The fewest steps to aim for. A model learns little from fewer, so a small dataset gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
@@ -47,9 +45,8 @@ _MIN_ROUNDS: Final = 6
 MIN_SWARM_ROUNDS: Final = 20
 """The fewest rounds that default local steps leave a swarm, because its replicas synchronize only once per round."""
 _MAX_EVALUATIONS: Final = 10
+_MIN_EVAL_SEQUENCES: Final = 4
 _MAX_EVAL_SEQUENCES: Final = 64
-_MIN_EVAL_PROMPTS: Final = 32
-"""The fewest prompts of an evaluation. A reward is often only 0 or 1, so a mean over fewer prompts says little."""
 
 
 def choose_microbatch_size(workload: Workload) -> int:
@@ -60,7 +57,7 @@ def choose_microbatch_size(workload: Workload) -> int:
     seconds = max(workload.launch_seconds(hardware), workload.decoding_seconds(hardware) / OVERHEAD_SHARE)
     size = math.ceil(seconds * workload.flops(hardware) / workload.forward_flops)
     if workload.portable:
-        size = max(size, math.ceil(_PORTABLE_MICROBATCH_TOKENS / workload.trained_length))
+        size = max(size, math.ceil(_PORTABLE_MICROBATCH_TOKENS / workload.mean_length))
     return min(MAX_BATCH_SIZE, size)
 
 
@@ -78,8 +75,6 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
             most = data.examples_in(MAX_BATCH_SIZE)
             raise ConfigError(f"--batch-size {options.batch_size} is too large for one step; use at most {most}")
         return given
-    if workload.sampling is not None:
-        return GROUPS_PER_STEP * workload.sampling.group_size
     sequences_read = math.ceil(_count_rows(data, options) / options.replicas / devices)  # By one replica or device.
     given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
@@ -116,9 +111,8 @@ def _divide_batch(batch_size: int, workload: Workload) -> int:
     devices = workload.parallelism.devices
     if devices == 1 or workload.has_local_steps:
         return batch_size
-    multiple = devices * (workload.sampling.group_size if workload.sampling else 1)
-    if batch_size % multiple:
-        raise ConfigError(f"{devices} devices cannot share --batch-size {batch_size}; use a multiple of {multiple}")
+    if batch_size % devices:
+        raise ConfigError(f"{devices} devices cannot share --batch-size {batch_size}; use a multiple of {devices}")
     return batch_size // devices
 
 
@@ -136,7 +130,7 @@ def choose_optimizer(model: ModelSection, options: TrainOptions) -> Optimizer:
 
 def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
     """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
-    if workload.inner_optimizer != "muon" or options.objective != "sft" or workload.parallelism.stages > 1:
+    if workload.inner_optimizer != "muon" or workload.parallelism.stages > 1:
         return 1
     draft = plan_training(replace(workload, local_steps=2), data, options)  # 2 is the shortest round of local steps.
     step_tokens = draft.batch_size * workload.model.seq_len
@@ -155,13 +149,10 @@ def choose_learning_rate(workload: Workload) -> float:
         rate /= 10
     if not workload.model.is_pretrained and workload.optimizer == "muon":
         rate *= 4  # At AdamW's rate, Muon learns less than AdamW. `lab.bench.learning` measures this.
-    rate /= OBJECTIVES[workload.objective].learning_rate_divisor
     return float(f"{rate:.2g}")
 
 
-def choose_evaluation(
-    workload: Workload, data: DataShape, options: TrainOptions, *, trained_sequences: int
-) -> tuple[int, int]:
+def choose_evaluation(data: DataShape, options: TrainOptions, *, trained_sequences: int) -> tuple[int, int]:
     """Return how often the validation loss is measured, and on how many sequences.
 
     A forward pass costs up to half of a training pass. So evaluating a fifth as many sequences as are trained adds a
@@ -170,8 +161,7 @@ def choose_evaluation(
     if not data.validation_sequences:
         return 1, 0
     affordable_sequences = trained_sequences // 5  # This is for all evaluations together.
-    fewest = _MIN_EVAL_PROMPTS if workload.sampling else 4
-    default_sequences = min(data.validation_sequences, _MAX_EVAL_SEQUENCES, max(fewest, affordable_sequences // 4))
+    default_sequences = min(_MAX_EVAL_SEQUENCES, max(_MIN_EVAL_SEQUENCES, affordable_sequences // 4))
     eval_sequences = min(data.validation_sequences, options.eval_sequences or default_sequences)
     # One is subtracted for the evaluation before the first step, which is not counted in the result.
     num_evaluations = min(_MAX_EVALUATIONS, max(2, affordable_sequences // eval_sequences - 1))
@@ -193,7 +183,7 @@ def plan_training(
         evaluation_speed: The evaluating machine's share of the training speed, up to 1. A slower one evaluates less.
     """
     batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
-    num_sequences = _count_rows(data, options) * (workload.sampling.group_size if workload.sampling else 1)
+    num_sequences = _count_rows(data, options)
     # With --tokens, the data ends at that budget, so rounding up would repeat some of it.
     rounding = math.floor if options.tokens else math.ceil
     devices = workload.parallelism.devices
@@ -204,7 +194,7 @@ def plan_training(
     warmup_steps = min(100 * options.replicas, math.ceil(warmup_batches / devices))
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
-        workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)
+        data, options, trained_sequences=int(evaluation_speed * steps * batch_size)
     )
     return TrainingSection(
         **{field.name: getattr(options, field.name) for field in fields(Hyperparameters)},
@@ -215,7 +205,6 @@ def plan_training(
         microbatch_size=options.microbatch_size or min(batch_size, workload.microbatch_size),
         bits=options.bits or 8,
         activation_bits=options.activation_bits,
-        sampling=workload.sampling,
         precision=workload.precision,
         learning_rate=learning_rate,
         min_learning_rate=given_or(options.min_learning_rate, float(f"{learning_rate / 10:g}")),

@@ -227,7 +227,7 @@ def _choose_spec(
     def fit(spec: TrainSpec) -> Workload:
         return _fit(spec, hardware, device)
 
-    drafts = draft_specs(workload, options, [hardware], write=write, fit=fit)
+    drafts = draft_specs(workload, options, write=write, fit=fit)
     # Drafts are made on demand, because each one measures the data's lengths, and the first usually fits.
     resident_specs, streamed_specs = tee(drafts if training is None else [write(workload)])
     for may_stream, specs in ((False, resident_specs), (True, streamed_specs)):
@@ -265,5 +265,5 @@ def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     optimizer_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
     optimizer_seconds += num_updates * workload.exchange_seconds()
     stepping = spec.parallelism.stages * (training.steps * step_seconds + optimizer_seconds)
-    evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
+    evaluation = workload.evaluation_seconds(training, stage_seconds=stage_seconds)
     return stepping + count_evaluations(training) * evaluation

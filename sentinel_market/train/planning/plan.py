@@ -14,7 +14,6 @@ from sentinel_market.engine.config.spec import (
     DataSection,
     ModelSection,
     ParallelismSection,
-    SamplingSection,
     StartSection,
     TrainingSection,
     TrainSpec,
@@ -27,8 +26,6 @@ from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
-from sentinel_market.train.rewards.environments import LoadedEnvironment
-from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.utils.mapped import Blob
 
 PENDING_DIGEST: Final = "0" * 64
@@ -70,6 +67,7 @@ class TrainRequest:
     Attributes:
         start: The checkpoint of the run that this one continues. It is empty for a new run.
         lengths: `Sequences.lengths` of the training and the validation set, which `to_spec` summarizes in `data`.
+        preferred_folder: The `default_folder` of a continued run, which follows from the earlier run's folder.
     """
 
     model: ModelSection
@@ -77,8 +75,13 @@ class TrainRequest:
     shape: DataShape
     options: TrainOptions
     start: StartSection = field(default_factory=StartSection)
-    sampling: SamplingSection | None = None
     lengths: tuple[Tensor, Tensor] | None = field(default=None, repr=False, compare=False)
+    preferred_folder: Path | None = None
+
+    @property
+    def default_folder(self) -> Path:
+        """The folder of the result if the user names none. A number is appended if it exists."""
+        return self.preferred_folder or Path(self.name)
 
     @property
     def name(self) -> str:
@@ -110,26 +113,22 @@ class PreparedRun:
     Attributes:
         source: The local names of the model and the data, which a spec leaves out.
         data: The tokenized data, as a `Corpus` file.
-        reward_data: In GRPO, the private `Corpus.reward_data`.
         start_blobs: The checkpoint from which the run starts, with its manifest last.
         adapter: The adapter from which the run starts, if any.
         report: The report on the data. It is None if the data comes from an earlier run.
         samples: Validation prompts with their answers. A continued run has them only for its metrics.
-        graders: The rewards with the user's own functions, which a local run calls.
-        environment: The environment and the tools of an agent, if the run has any.
+        untrained_tokens: The added tokens that the answers use and the base model may not have learned, by their ids.
         warnings: The warnings that the plan's summary shows. The result keeps only `source.warnings`.
     """
 
     request: TrainRequest
     source: RunSources
     data: bytes = field(repr=False)
-    reward_data: bytes = field(default=b"", repr=False)
     start_blobs: tuple[Blob, ...] = field(default=(), repr=False)
     adapter: Adapter | None = field(default=None, repr=False)
     report: DataReport | None = field(default=None, repr=False)
     samples: tuple[Sample, ...] = field(default=(), repr=False)
-    graders: tuple[Grader, ...] = field(default=(), repr=False)
-    environment: LoadedEnvironment | None = field(default=None, repr=False)
+    untrained_tokens: dict[int, str] = field(default_factory=dict, repr=False)
     warnings: tuple[str, ...] = ()
 
 
@@ -146,5 +145,5 @@ class TrainPlan(PreparedRun):
     answer_bytes: int = 0
 
     def read_corpus(self) -> Corpus:
-        """Return the tokenized data with its private part."""
-        return read_corpus(self.spec, self.data).with_reward_data(self.reward_data)
+        """Return the tokenized data."""
+        return read_corpus(self.spec, self.data)

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from sentinel_market.engine.config.fields import get_options
-from sentinel_market.engine.config.objectives import OBJECTIVES
-from sentinel_market.engine.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
-from sentinel_market.engine.corpus.reward_rows import RewardRow
+from sentinel_market.engine.config.spec import DataSection, ModelSection, StartSection, TrainSpec
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
 from sentinel_market.engine.models.architecture import with_token_ids
 from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
-from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
+from sentinel_market.train.metrics import parse_metric
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
@@ -28,13 +25,8 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning import adapter as adapters
 from sentinel_market.train.planning.data import absolute_name, measure_shape, prepare_data, validation_name
 from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
-from sentinel_market.train.planning.sampling import load_rewards, plan_sampling
 from sentinel_market.train.planning.targets import check_all_linear, with_target_modules
-from sentinel_market.train.planning.tokens import choose_trainable_tokens
-from sentinel_market.train.rewards.calls import require_parameters
-from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.functions import describe_function
-from sentinel_market.train.rewards.grading import load_graders
+from sentinel_market.train.planning.tokens import check_frozen_tokens, choose_trainable_tokens, find_untrained_tokens
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 
@@ -64,11 +56,9 @@ def prepare_run(
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
     """
-    # These four calls report a wrong fraction or function before the first download.
-    parse_share(options.validation)
-    environment = load_environment(options.environment_factory, options.tools)
-    graders = load_rewards(options.rewards, environment)
-    load_graders(options.metrics)
+    parse_share(options.validation)  # A wrong fraction or metric is reported before the first download.
+    for metric in options.metrics:
+        parse_metric(metric)
     if adapter is None and options.adapter:
         adapter = read_adapter(options.adapter)
     if adapter is not None:
@@ -87,9 +77,6 @@ def prepare_run(
         chat_template = inherited
         require_template(chat_template, tokenizer, name=f"the template of {adapter.name}")
     tokenizer.chat_template = chat_template or tokenizer.chat_template
-    make_sampling = partial(
-        plan_sampling, model, tokenizer, options, folder=folder, graders=graders, environment=environment
-    )
     prepared = prepare_data(
         model,
         tokenizer,
@@ -102,21 +89,20 @@ def prepare_run(
         prompt=options.prompt,
         completion=options.completion,
         seed=options.seed,
-        objective=options.objective,
-        sampling=make_sampling(),
         dry_run=dry_run,
     )
-    sampling = make_sampling(tool_format=prepared.tool_format)  # The format is known only after reading the data.
     corpus = prepared.corpus
-    tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
+    untrained = find_untrained_tokens(model, tokenizer, prepared.target_counts)
+    tokens = choose_trainable_tokens(
+        model, tokenizer, options.trainable_tokens, untrained=list(untrained), stages=given_or(options.stages, 1)
+    )
     model = replace(model, trainable_tokens=tokens)
     adapter_warnings = tuple(check_all_linear(model, options.target_modules or ()))
     if adapter is not None:
         fitted = fit_model(model, adapter)
         adapters.require_same_settings(model, fitted, options)
-        adapter_warnings += adapters.list_warnings(adapter, fitted, options, untrained_tokens=tokens)
+        adapter_warnings += adapters.list_warnings(adapter, fitted, options)
         model = fitted
-        corpus = adapters.with_reference(corpus, model, adapter, options)
 
     source = RunSources(
         model=model.name,
@@ -135,7 +121,6 @@ def prepare_run(
         chat=prepared.chat,
         chat_template=chat_template,
         saved_template=prepared.saved_template,
-        tool_format=prepared.tool_format,
         adapter=adapter.name if adapter else "",
         options=get_inheritable(options),
         warnings=(*prepared.report.warnings(is_public=True), *adapter_warnings),
@@ -144,35 +129,33 @@ def prepare_run(
     model = replace(model, name=model.name if model.is_on_hub else Path(model.name).name, seq_len=corpus.seq_len)
     data_file = corpus.to_bytes()
     return PreparedRun(
-        request=make_request(model, corpus, data_file, options=options, sampling=sampling),
+        request=make_request(model, corpus, data_file, options=options),
         source=source,
         data=data_file,
-        reward_data=corpus.reward_data,
         adapter=adapter,
         report=prepared.report,
         samples=tuple(prepared.samples),
-        graders=graders,
-        environment=environment,
+        untrained_tokens=untrained,
         warnings=(*prepared.report.warnings(), *adapter_warnings),
     )
 
 
-def make_request(
-    model: ModelSection, corpus: Corpus, data_file: bytes, *, options: TrainOptions, sampling: SamplingSection | None
-) -> TrainRequest:
+def make_request(model: ModelSection, corpus: Corpus, data_file: bytes, *, options: TrainOptions) -> TrainRequest:
     """Return the planner's input for a corpus, whose bytes are `data_file`."""
-    shape = measure_shape(corpus, options.objective)
+    shape = measure_shape(corpus)
     if not model.is_pretrained:
         shape = replace(shape, examples=shape.sequences)
         if (corpus.train.targets[:, 0] != IGNORED).any():  # Plain text has a loss from its first token on.
             shape = replace(shape, default_epochs=1)
     data = DataSection(
-        digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards), shard_bytes=corpus.shard_bytes
+        digest=digest_blob(data_file),
+        size=len(data_file),
+        mean_tokens=shape.mean_length,
+        shards=len(corpus.shards),
+        shard_bytes=corpus.shard_bytes,
     )
-    if sampling:
-        data = replace(data, reward_digest=digest_blob(corpus.reward_data))
     lengths = corpus.train.lengths(), corpus.validation.lengths()
-    return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling, lengths=lengths)
+    return TrainRequest(model=model, data=data, shape=shape, options=options, lengths=lengths)
 
 
 def get_inheritable(options: TrainOptions) -> dict[str, Any]:
@@ -190,15 +173,16 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     """Return the plan of a chosen spec, with its first checkpoint and all warnings.
 
     Raises:
-        ConfigError: The model cannot be trained with this spec, or a reward or a metric cannot be computed.
+        ConfigError: The model cannot be trained with this spec, or a metric cannot be computed.
     """
     require_trainable_spec(spec)
-    _require_callable_rewards(run, spec)
     options = run.request.options
     if run.adapter is not None:  # The first checkpoint is made only now, because it depends on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
-    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options, may_call=not run.environment)]
+    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options)]
+    has_adapter = bool(run.adapter or spec.start.steps)
+    warnings += check_frozen_tokens(spec, run.untrained_tokens, has_adapter=has_adapter)
     sequences_read = spec.start.sequences + spec.training.steps * spec.step_size
     if spec.start.steps and run.source.fills_budget and sequences_read > run.request.shape.sequences:
         warnings.append(
@@ -223,12 +207,12 @@ def with_base_digest(spec: Spec, source: RunSources) -> Spec:
 
 def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: str) -> ModelSection:
     """Return the model with the options' method, LoRA settings and `seq_len`. A `seq_len` of 0 is chosen later."""
-    uses_lora = options.method == "lora" or OBJECTIVES[options.objective].needs_whole_model
+    uses_lora = options.method == "lora"
     adapts = options.adapter or options.target_modules or options.trainable_tokens or options.quantization == "nf4"
     if not model.is_pretrained and (uses_lora or adapts):
         require_full_training(model, pretrained=False)  # Don't advise --method full if that would fail too.
         raise ConfigError(
-            f"{name} has no weights, which LoRA, DPO, GRPO and quantization need; use a pretrained model, "
+            f"{name} has no weights, which LoRA and quantization need; use a pretrained model, "
             "or train it from random weights with --method full and none of their options"
         )
     if model.quantized_files and options.quantization not in (None, model.quantization):
@@ -243,19 +227,3 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
         seq_len=given_or(options.seq_len, 0),
     )
     return with_target_modules(model, options.target_modules or ())
-
-
-def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
-    graders = run.graders
-    if run.environment:  # `check_metrics` cannot try the metrics without playing episodes.
-        graders += load_graders(run.request.options.metrics)
-    functions = [grader.function for grader in graders if grader.function is not None]
-    if not functions:
-        return
-    rows = read_corpus(spec, run.data).with_reward_data(run.reward_data).train.reward_rows
-    if rows:
-        row = RewardRow.from_bytes(rows[0])  # Each row has all columns.
-        if run.environment and run.environment.factory:
-            row = row.with_columns(["environments"])
-        for function in functions:
-            require_parameters(function, row, description=describe_function(function))

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.engine.config.fields import get_options
-from sentinel_market.engine.config.rewards import as_reward
 from sentinel_market.engine.config.spec import TrainingSection, TrainSpec
 from sentinel_market.engine.models.base_model import identify_weights
 from sentinel_market.train.options import TrainOptions
@@ -57,10 +56,10 @@ def plan_or_resume(run: PreparedRun, out: str | Path | None) -> LocalPlan:
     return replace(plan, folder=folder.path, warnings=tuple(warnings))
 
 
-def list_default_folders(name: str) -> list[RunFolder]:
-    """Return the folders that earlier runs of this name may have taken by default."""
-    pattern = re.compile(re.escape(name) + "(-[0-9]+)?")
-    return [RunFolder(path) for path in sorted(Path().glob("*")) if pattern.fullmatch(path.name)]
+def list_default_folders(preferred: Path) -> list[RunFolder]:
+    """Return the folders that earlier runs with this `TrainRequest.default_folder` may have taken."""
+    pattern = re.compile(re.escape(preferred.name) + "(-[0-9]+)?")
+    return [RunFolder(path) for path in sorted(preferred.parent.glob("*")) if pattern.fullmatch(path.name)]
 
 
 def read_own_state(folder: RunFolder, run: PreparedRun) -> RunState | None:
@@ -96,9 +95,6 @@ def describe_command(run: PreparedRun) -> dict[str, Any]:
     for name, value in request.options.result_values().items():
         if name in given and name not in _COVERED_BY_DIGESTS:
             command[declared[name].flag] = value
-    if "rewards" in given:  # On another machine, a reward's file may be in another folder.
-        rewards = map(as_reward, request.options.rewards)
-        command["--reward"] = [str(replace(reward, file=Path(reward.file).name)) for reward in rewards]
 
     model = request.model
     if model.digest == PENDING_DIGEST:
@@ -109,9 +105,7 @@ def describe_command(run: PreparedRun) -> dict[str, Any]:
     if run.adapter:
         weights = flatten_tensors(request.model, run.adapter.tensors)
         command["another --adapter"] = digest_blob(weights.numpy().tobytes())
-    if run.environment:  # Only names are compared, so that the run resumes after the user has fixed the code.
-        command["other tools or another environment"] = str(run.environment.spec)
-    command[_DATA] = [request.data.digest, request.data.reward_digest]
+    command[_DATA] = request.data.digest
     command[_MODEL_SETTINGS] = asdict(replace(request.model, name="", revision="", digest=""))
     return dict(json.loads(json.dumps(command)))  # This turns tuples into lists, as they are in a saved state.
 
@@ -120,27 +114,18 @@ def resumed_training(state: RunState, run: PreparedRun) -> TrainingSection:
     """Return the saved hyperparameters, with those that the repeated command may change."""
     saved = state.training
     options = run.request.options
-    # Rewards and tools always come from the command, because the user may have corrected them.
-    sampling = run.request.sampling
-    if sampling and saved.sampling:
-        wave_size = options.wave_size or saved.sampling.wave_size
-        sampling = replace(sampling, wave_size=wave_size, stores_codes=saved.sampling.stores_codes)
     return replace(
-        saved,
-        objective=options.objective,
-        sampling=sampling,
-        microbatch_size=options.microbatch_size or saved.microbatch_size,
-        save_steps=options.save_steps,
+        saved, microbatch_size=options.microbatch_size or saved.microbatch_size, save_steps=options.save_steps
     )
 
 
 def _choose_default_folder(run: PreparedRun) -> RunFolder:
-    for folder in list_default_folders(run.request.name):
+    for folder in list_default_folders(run.request.default_folder):
         with suppress(OSError):  # The folder belongs to another user.
             state = folder.read_state()  # A damaged state raises, because it may hold this run's progress.
             if state and not _find_difference(state, run):
                 return folder
-    return RunFolder(find_unused_folder(Path(run.request.name)))
+    return RunFolder(find_unused_folder(run.request.default_folder))
 
 
 def _find_difference(state: RunState, run: PreparedRun) -> str:
@@ -165,8 +150,6 @@ def _warn_of_other_bits(state: RunState, spec: TrainSpec) -> list[str]:
         cause = f"in another compute class ({escape_controls(state.compute_class.name)})"
     elif saved.microbatch_size != training.microbatch_size:
         cause = f"with microbatches of {saved.microbatch_size}"
-    elif saved.sampling and training.sampling and saved.sampling.wave_size != training.sampling.wave_size:
-        cause = f"with waves of {saved.sampling.wave_size}"
     else:
         return []
     return [f"The run has trained {cause} so far, so its last bits can differ from an uninterrupted run's."]

@@ -7,13 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.engine.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.architecture import get_meta_model
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.estimates.memory import MemoryPlan
-from sentinel_market.train.output.record import RECORD_FILE
+from sentinel_market.train.output.record import RECORD_FILE, describe_coverage
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes
 
@@ -82,21 +81,15 @@ def _describe_training(plan: TrainPlan) -> list[str]:
     shape = plan.request.shape
     training = spec.training
     size = spec.step_size
-    rows = training.rows_per_step * spec.parallelism.devices
     examples = format_count(shape.examples_in(size), "example" if spec.model.is_pretrained else "sequence")
     if shape.examples_in(size) > size:
         examples = f"about {examples}, packed into {format_count(size, 'sequence')}"
-    sampling = training.sampling
-    if sampling:
-        examples = f"{format_count(rows, 'prompt')} with {sampling.group_size} completions each"
-    epochs = training.steps * rows / shape.sequences
+    epochs = training.steps * size / shape.sequences
     coverage = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     # Data that was cut at the token budget always makes one epoch, which says nothing about the whole dataset.
     coverage = "" if plan.report and plan.report.fills_budget else f" ({coverage})"
     sentences = [f"{format_count(training.steps, 'step')} of {examples}{coverage}."]
-    if not sampling:
-        tokens = size * shape.mean_length
-        sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")
+    sentences.append(_describe_tokens(spec))
     sentences.append(_describe_schedule(spec))
     if spec.parallelism.devices > 1:
         merges = f"every {training.local_steps:,} steps" if training.has_local_steps else "after each step"
@@ -105,27 +98,22 @@ def _describe_training(plan: TrainPlan) -> list[str]:
         sentences.append(_describe_merges(spec))
     if training.optimizer == "muon":
         sentences.append("Muon trains the hidden matrices, and AdamW the rest.")
-    if training.objective != DEFAULT_OBJECTIVE:
-        sentences.append(f"The objective is {training.describe_objective()}.")
-    if sampling:
-        sentences.append(f"Rewards: {'; '.join(map(str, sampling.rewards))}.")
-        if sampling.environment:
-            tools = ", ".join(schema["function"]["name"] for schema in sampling.environment.schemas) or "none"
-            sentences.append(f"Episodes of up to {sampling.max_turns} turns in {sampling.environment}. Tools: {tools}.")
-        if sampling.tool_format and sampling.tool_format.name != "none":
-            sentences.append(f"Tool calls have the format {sampling.tool_format.name}.")
-        sentences.append(
-            f"It samples in waves of up to {sampling.wave_size}. "
-            f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens})."
-        )
-    if OBJECTIVES[training.objective].uses_pairs:
-        sentences.append("Each example is one pair.")
+    if 0 < training.eval_sequences < shape.validation_sequences:
+        coverage = describe_coverage(spec, plan.source)
+        sentences.append(f"The validation loss is measured on {coverage}; see --eval-sequences.")
     if spec.start.steps:
         sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
     if spec.start.sequences:
         earlier_epochs = epochs * spec.start.sequences / (training.steps * size)
         sentences.append(f"Earlier runs have trained on this data for {earlier_epochs:.2f} epochs.")
     return sentences
+
+
+def _describe_tokens(spec: TrainSpec) -> str:
+    earlier = ", with those of the earlier runs" if spec.start.tokens else ""
+    return (
+        f"About {spec.step_tokens:,} tokens in a step, and {spec.tokens_after(spec.training.steps):,} in all{earlier}."
+    )
 
 
 def _describe_schedule(spec: TrainSpec) -> str:

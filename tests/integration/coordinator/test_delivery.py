@@ -13,10 +13,7 @@ from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.spec import SHARD_MAGIC
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
-    AnswerMessage,
     EvidenceIndex,
-    ExchangeId,
-    QuestionMessage,
     StepEvidence,
     open_envelope,
     sign_message,
@@ -24,7 +21,6 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.blobs import digest_blob
 from testbed.jobs_on_chain import send_record
 from testbed.localnet import Party
-from testbed.prompts import DIGITS_SAMPLING
 from testbed.small_job import DATA, DIGEST, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
 
@@ -55,7 +51,7 @@ class Pipeline:
 
     def post_update(self, stage: int, cursor: int, previous: str = DIGEST, blob: str = "") -> tuple[str, str]:
         """Return the digests of the message and of its blob."""
-        blob = blob or self.upload(self.workers[stage], tensor_file("codes", "scales", "completions.tokens"))
+        blob = blob or self.upload(self.workers[stage], tensor_file("codes", "scales", "losses.0"))
         message = self.job.update(self.leases[stage], blob, cursor).model_copy(update={"previous": previous})
         return open_envelope(self.server.post(self.workers[stage], message)).digest, blob
 
@@ -203,7 +199,7 @@ def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(
     message, update = pipeline.post_update(2, 0)
     manifest, state = server.put_checkpoint(verifier, job)
     server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=1, roster=pipeline.leases)))
-    tensors = pipeline.upload(verifier, tensor_file("weights", "completions.tokens"))
+    tensors = pipeline.upload(verifier, tensor_file("weights", "losses.0"))
     step = StepEvidence(message=server.post(verifier, job.validation(manifest, steps=1)), tensors=tensors)
     index = pipeline.upload(verifier, EvidenceIndex(qualifying_step=step, false_step=step).to_bytes())
     server.post(verifier, job.finding(pipeline.leases[2], index))
@@ -260,32 +256,3 @@ def test_a_paid_checkpoint_that_arrives_late_is_delivered(pipeline: Pipeline) ->
     assert pipeline.list_readers(state) == {"verifier"}
     pipeline.upload(pipeline.verifier, blobs[1])
     assert pipeline.list_readers(state) == MEMBERS
-
-
-def test_only_the_answering_key_answers_and_each_side_reads_what_the_other_sends(
-    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    answerer, asker, other = parties.outsider, *parties.workers[:2]
-    spec = make_spec(replicas=2, objective="grpo", sampling=DIGITS_SAMPLING, batch_size=4)
-    spec = replace(spec, model=replace(spec.model, digest=DIGEST), answering_key=answerer.key.address).checked()
-    monkeypatch.setattr("tests.integration.coordinator.support.make_spec", lambda: spec)
-    job = parties.post_job()
-    lease, _ = job.claim(asker, 0), job.claim(other, 1)
-    server.client(parties.submitter).put_job_file(job.id, spec.to_bytes())
-    turns, unpaid = (server.client(asker).put_blob(job.id, data) for data in (b"turns", b"an unpaid update"))
-    scores = server.client(answerer).put_blob(job.id, b"scores")
-    fields = {"job": job.id, "exchange": ExchangeId(run=DIGEST, replica=0, cursor=0, position=0)}
-    question = QuestionMessage(**fields, worker=lease, weights=DIGEST, previous=None, task="score", blob=turns)
-    answer = AnswerMessage(**fields, question=question.digest, blob=scores)
-
-    def download(party: Party, digest: str) -> object:
-        return server.client(party).get_blob(job.id, digest, max_bytes=100)
-
-    assert get_status(lambda: server.post(other, question)) == 403
-    assert get_status(lambda: server.post(asker, question.model_copy(update={"worker": None}))) == 403
-    assert get_status(lambda: server.post(parties.verifiers[0], answer)) == 403
-    assert get_status(lambda: server.post(answerer, answer.model_copy(update={"blob": unpaid}))) == 409
-    server.post(asker, question)
-    server.post(answerer, answer)
-    assert (download(answerer, turns), download(asker, scores)) == (b"turns", b"scores")
-    assert get_status(lambda: download(other, turns)) == get_status(lambda: download(answerer, unpaid)) == 403

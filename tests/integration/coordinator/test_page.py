@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import httpx
 import jsonschema_rs
@@ -24,6 +26,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EmaHistory, Reason
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
@@ -170,6 +173,7 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
     assert dict(view["settings"])["Compute class"] == str(COMPUTE_CLASS)
     assert view["training_curve"] == [[1, 3.0], [2, 2.5]]
     assert view["validation_curve"] == [[2, 2.5]]
+    assert view["validation_coverage"] == "at most 64 sequences"
     slots = [(slot["state"], slot["worker"]) for slot in view["grid"][0]]
     assert slots == [("waiting", slashed.honest.account), ("vacant", None)]
     assert list(view["slot_times"]) == ["1"]
@@ -179,6 +183,19 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
     ]
     assert view["summary"]["recorded_steps"] == 2
     assert view["summary"] in get_json(slashed.server, "jobs")["jobs"]
+
+
+def test_a_job_whose_file_is_of_release_0_29_is_shown(parties: Parties, server: Server) -> None:
+    with ZipFile(Path(__file__).parents[2] / "vectors" / "release-0.29.0.zip") as archive:
+        file = archive.read("job.json")
+    job = parties.post_job(terms={"job_file": digest_blob(file)})
+    server.client(parties.submitter).put_job_file(job.id, file)
+    job.close_round(cursor=2, roster=[job.claim(parties.workers[0], 0)], last=True)
+
+    view = get_json(server, f"jobs/{job.read().number}")
+
+    assert view["summary"]["name"] == json.loads(file)["name"]
+    assert view["summary"] in get_json(server, "jobs")["jobs"]
 
 
 def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:

@@ -144,6 +144,7 @@ def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties:
     number = open_run(parties, 10 * UNIT, proposal=proposal)
     view = get_json(server, f"runs/{number}")
     needs = dict(view["needs"])
+    assert view["summary"]["plan"]["validation_coverage"] == "at most 64 sequences"
     assert f"of width {SPEC.model.dim}, " in view["summary"]["plan"]["architecture"]
     assert (needs["RAM"], needs["Traffic"]) == ("4.0 GB free", "2.0 GB down and 1.0 GB up a day")
     assert needs["Pay"] == "0.10 TEST for a step, or about 10.00 TEST an hour on CPU"

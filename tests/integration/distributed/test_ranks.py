@@ -90,7 +90,6 @@ def assert_like_one_process(process: JobProcess, *, limit: float = 1e-5) -> None
     ("devices", "settings"),
     [
         (FSDP, {"stages": 3}),
-        (FSDP, {"objective": "dpo"}),
         (TENSOR_PARALLEL, {"stages": 3}),
         (TENSOR_PARALLEL, {"precision": "bf16", "stages": 2}),
     ],

@@ -6,33 +6,18 @@ from collections import Counter
 from collections.abc import Sequence
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.episodes import MakeResponder
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.claims import StepClaim
 from testbed.honest import build_stages, train_on_records
 from testbed.localnet import Party
 from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market
-from testbed.models import chats, pairs
+from testbed.models import chats
 from testbed.pipeline import train_step
-from testbed.prompts import digits_corpus
-
-
-def train_honestly(
-    spec: JobSpec,
-    records: Sequence[RoundRecord],
-    stages: Sequence[StageModel],
-    make_responder: MakeResponder = EnvironmentResponder,
-) -> list[Checkpoint]:
-    """Return the state that honest workers reach with the rounds of these records."""
-    corpus = {"dpo": pairs, "grpo": digits_corpus}.get(spec.training.objective, chats)()
-    return train_on_records(spec, corpus, records, stages, make_responder)
 
 
 def compute_first_claims(spec: JobSpec) -> list[StepClaim]:
@@ -55,7 +40,8 @@ def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord], 
     """
     stages = build_stages(spec)
     recorded = market.checkpoint(records[-1], stages)
-    assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
+    honest = train_on_records(spec, chats(), records, stages)
+    assert [state.digest() for state in recorded] == [state.digest() for state in honest]
 
     steps, job = sum(records[-1].cursors), market.job(records[-1].job)
     if spec.is_swarm:

@@ -212,6 +212,17 @@ def test_a_repeated_command_pays_once_although_other_machines_are_online(
     assert sam.market.chain.market.job_count() == 2
 
 
+def test_later_commands_remember_the_folder_of_a_job(sam: Submitter, interrupted: Callable[..., str]) -> None:
+    interrupted(*TUNE)
+    folder = Path("model").absolute()
+    with patch.object(JobHandle, "result", side_effect=KeyboardInterrupt) as result:
+        sentinel("job", "pull", "1", code=130)
+    assert result.call_args.args == (folder,)
+
+    folder.mkdir()
+    assert f"{folder}-2" in "".join(sentinel("job", "continue", "1", "--dry-run").split())
+
+
 def test_a_newly_admitted_verifier_is_chosen_without_being_named(sam: Submitter) -> None:
     sam.post()
     newcomer = sam.add_verifier()

@@ -166,7 +166,6 @@ def check_model(organizer: Submitter) -> None:
     assert Path("model/loss.csv").read_text().splitlines()[1].startswith("0,")
     print(f"\nkept {first.steps} steps, and then {receipt.steps}\n{verified}")
 
-    assert first.statement is not None
     books = first.statement.books
     richer = replace(books, budget=books.budget + 1, unspent=books.unspent + 1)
     for forgery, problem in [

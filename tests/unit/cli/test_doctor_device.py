@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,7 +20,7 @@ from sentinel_market.utils.errors import DeviceError, ProcessFailedError, Stoppe
 from sentinel_market.utils.isolation import fork_launcher
 from testbed.machines import MACHINES
 from testbed.models import cpu_class
-from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
+from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, use_gpu
 from tests.support.command_line import CommandLine
 from worker import device_check
 
@@ -43,8 +43,8 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
 
     precisions = ["fp32", "bf16"] if device == "cuda" else ["fp32"]
     native = (*RUN_VECTORS, device_check.CPU_COMPARISON) if device == "cuda" else RUN_VECTORS
-    expected = [(precision, name) for precision in precisions for name in (*native, "long sampling", "large step")]
-    expected += [("portable", name) for name in (*KNOWN, "long sampling", "large step")]
+    expected = [(precision, name) for precision in precisions for name in (*native, "large step")]
+    expected += [("portable", name) for name in (*KNOWN, "large step")]
     assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
     own_digests = {check["digest"] for check in report["checks"]} - set(KNOWN.values())
     assert len(own_digests) == len(expected) - len(KNOWN)
@@ -63,33 +63,6 @@ def test_a_mac_passes_without_the_portable_class(tmp_path: Path) -> None:
 
     assert report["ok"]
     assert {check["arithmetic"] for check in report["checks"]} == {"fp32", "bf16"}
-
-
-@pytest.mark.soak
-@on_gpu()
-def test_the_long_batch_is_compared_with_and_without_graphs() -> None:
-    digests, replays = {}, {}
-    for uses_graphs in (True, False):
-        device_check._prepare("cuda", None, uses_graphs)
-        with trace_kernels() as launches:
-            digests[uses_graphs] = device_check._compute(device_check.LONG_SAMPLING, "cuda", "fp32")
-        replays[uses_graphs] = sum(launch.name == "graph" for launch in launches)
-
-    assert digests[True] == digests[False]
-    assert replays[True] > 50
-    assert replays[False] == 0
-
-
-@pytest.mark.soak
-@on_gpu(Gpu(capture_fails=True))
-def test_failed_graphs_are_reported_without_failing_the_device() -> None:
-    fork_launcher()
-    with patch.object(device_check, "RUN_VECTORS", ()):
-        checks = device_check._run_checks("cuda", "fp32", None, burn_in_seconds=0)
-        check = next(check for check in checks if check.name == device_check.LONG_SAMPLING)
-
-    assert check.graphs_failed
-    assert check.problem is None
 
 
 @pytest.mark.slow
@@ -118,7 +91,7 @@ def test_a_step_that_differs_or_crashes_fails(tmp_path: Path, monkeypatch: pytes
     def fault(label: str, run: int) -> str | None:
         if label == "portable operations/exp":
             raise ProcessFailedError(f"no kernel in {tmp_path}/cache for {getpass.getuser()}")
-        return "f" * 64 if (label, run) in (("fp32 steps/sampling", 2), ("portable steps/qwen3", 1)) else None
+        return "f" * 64 if (label, run) in (("fp32 large step", 2), ("portable steps/qwen3", 1)) else None
 
     script_device(monkeypatch, fault)
     output = CommandLine(tmp_path)("doctor", "--device", "cpu", code=2).stdout
@@ -139,7 +112,6 @@ def test_a_burn_in_ends_at_the_first_flipped_bit(tmp_path: Path, monkeypatch: py
 
 def test_only_the_native_class_of_a_gpu_is_compared_with_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     script_device(monkeypatch, lambda *_: None)
-    monkeypatch.setattr(device_check._Runner, "uses_graphs", Mock())
 
     def is_compared(device: str, arithmetic: Any) -> bool:
         checks = device_check._run_checks(device, arithmetic, None, burn_in_seconds=0)

@@ -23,8 +23,7 @@ def sentinel(tmp_path: Path) -> CommandLine:
     ("args", "part"),
     [
         (["nonsense"], "No such command"),
-        (["tune", "a", "b", "--offline", "--objective", "dpo"], "leave out --offline"),
-        (["tune", "a", "b", "--beta", "high"], "high"),
+        (["tune", "a", "b", "--beta1", "high"], "high"),
         (["key", "new"], "Missing argument"),
         (["key", "new", "Bad/Name"], "is not a key name"),
         (["key", "rotate", "bob"], "there is no key 'bob'"),
@@ -44,12 +43,6 @@ def test_a_mistake_has_code_2_and_no_traceback(sentinel: CommandLine, args: list
     assert part in output
     assert "Traceback" not in output
     assert part in sentinel.json(*args, code=2)["error"]["message"]
-
-
-def test_offline_refuses_dpo_from_a_config_file(sentinel: CommandLine, tmp_path: Path) -> None:
-    config = tmp_path / "job.toml"
-    config.write_text('objective = "dpo"\n')
-    assert "leave out --offline" in sentinel("tune", "a", "b", "--offline", "--config", config, code=2).output
 
 
 def test_a_home_that_cannot_be_made_is_named(tmp_path: Path) -> None:

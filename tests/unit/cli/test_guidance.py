@@ -54,7 +54,6 @@ def test_a_continuation_claims_no_default_of_a_new_run(sentinel, default):
         ("tune m d --num-epochs 1", "--epochs"),
         ("tune m d --output_dir x", "--out"),
         ("tune m d --load_in_4bit", "--quantization"),
-        ("tune m d --objective-arg beta=1", "--beta"),
         ("tune m d --gradient_accumulation_steps 2", "--microbatch-size"),
         ("tune m d --push_to_hub", "sentinel model push"),
         ("tune m d --learning_rate 1", "--learning-rate"),
@@ -72,7 +71,6 @@ def test_a_continuation_claims_no_default_of_a_new_run(sentinel, default):
 def test_a_wrong_name_gets_the_way_out(sentinel, line, way_out):
     error = sentinel(line, code=2).partition("Error:")[2]
     assert way_out in error
-    assert "--tool" not in error
 
 
 def test_a_flag_of_another_command_is_not_suggested(sentinel):

@@ -30,7 +30,6 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
         path.write_text(json.dumps(json.loads(path.read_text()) | {"normalizer": normalizer}))
         Path("good.jsonl").write_text('{"prompt": "a", "completion": "b"}')
         Path("chats.jsonl").write_text('{"prompt": "Z", "completion": "b"}')
-        Path("pairs.jsonl").write_text('{"prompt": "a", "chosen": "b", "rejected": "Z"}')
         Path("text.txt").write_text("Zebras have stripes.")
         # Like llama.cpp's converter, this one tokenizes a text of its own.
         Path("convert.py").write_text(
@@ -46,8 +45,6 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         f"tune base chats.jsonl {TRAIN}",
         "tune base text.txt --dry-run",
-        "tune result pairs.jsonl --objective dpo --dry-run",
-        "tune result chats.jsonl --objective grpo --reward exact --dry-run",
         "evaluate result chats.jsonl",
         "generate result Z",
         "model export result exported --converter convert.py",

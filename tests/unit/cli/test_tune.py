@@ -73,7 +73,7 @@ def test_flags_override_the_config_file(encoding: str) -> None:
 @pytest.mark.parametrize(
     ("content", "sentence"),
     [
-        (b"dpo_beta = 0.2", "dpo_beta"),
+        (b"top_k = 2", "top_k"),
         (b"learning-rat = 1", "no option learning-rat; did you mean learning_rate?"),
         (b"[training]\nsteps = 1", "without tables"),
         (b'steps = "many"', "in job.toml, steps is 'many'"),

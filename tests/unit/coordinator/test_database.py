@@ -64,15 +64,8 @@ def store_updates(database: Database, updates: Iterable[UpdateMessage]) -> None:
 
 def test_a_long_loss_curve_is_thinned_and_reaches_the_last_step(database: Database) -> None:
     store_updates(database, [make_update(cursor, 100 - cursor) for cursor in range(30)])
-    curve = database.progress.list_training_curve(DIGEST, "loss", max_points=3)
+    curve = database.progress.list_training_curve(DIGEST, max_points=3)
     assert curve == [(1, 100), (11, 90), (21, 80), (30, 71)]
-
-
-def test_the_reward_curve_has_any_sign_and_skips_a_step_without_a_reward(database: Database) -> None:
-    stated = [(("reward", -5),), (("entropy", 1),), (("reward", 2**53 - 1),)]
-    changes = [{"loss": None, "metrics": metrics} for metrics in stated]
-    store_updates(database, [make_update(cursor, 0).model_copy(update=changes[cursor]) for cursor in range(3)])
-    assert database.progress.list_training_curve(DIGEST, "reward", max_points=9) == [(1, -5), (3, 2**53 - 1)]
 
 
 @pytest.mark.parametrize(("now", "held_ms"), [(1000, 1_000_000), (20_000, 9_000_000)])

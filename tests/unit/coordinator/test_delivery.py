@@ -19,7 +19,7 @@ def test_a_tensor_is_an_input_only_of_the_stage_to_which_it_was_sent(reader: str
     coordinator = Mock()
     leases = [Mock(id=LeaseId(0, 1), key="sender"), Mock(id=LeaseId(1, 1), key="receiver")]
     coordinator.authorizer.list_workers = AsyncMock(return_value=leases)
-    coordinator.database.messages.list_topics.return_value = [stage_topic(DIGEST, 1)]
+    coordinator.database.messages.list_tensor_topics.return_value = [stage_topic(DIGEST, 1)]
     access = Mock(job=Mock(terms=make_terms(make_spec(stages=2))), party=Party(Role.WORKER, reader))
 
     assert asyncio.run(_is_stage_input(coordinator, access, DIGEST)) is may_read

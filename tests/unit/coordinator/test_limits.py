@@ -67,10 +67,7 @@ def test_the_largest_message_of_each_kind_fits() -> None:
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_EMA_POINTS
     ema = EmaHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, points=points)
     report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
-    metrics = (("m" * 32, 1 - 2**53),) * 14
-    update = make_update(2**32 - 1, 2**53 - 1).model_copy(
-        update={"audit_key": ADDRESS, "metrics": metrics, "grad_norm": 2**53 - 1, "scores_signature": "0" * 130}
-    )
+    update = make_update(2**32 - 1, 2**53 - 1).model_copy(update={"audit_key": ADDRESS, "grad_norm": 2**53 - 1})
     key = SigningKey(b"k" * 32)
     recorded = RecordedStep(message=sign_message(key, update).envelope, tensors=DIGEST, round=10**9, sample=10**9)
     settlement = Settlement(job=DIGEST, sample=10**9, worker=ADDRESS, steps=2**48 - 1, outcome=Outcome.FAILED)

@@ -9,14 +9,12 @@ import pytest
 import torch
 
 from lab.bench.price_table import CONFIGS
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import ComputeClass, ModelSection, SamplingSection
+from sentinel_market.engine.config.spec import ComputeClass, ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.models.layout import flat_size
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
@@ -36,7 +34,6 @@ _SIZES: Final = {name: value for name, value in _LLAMA.items() if name != "model
 _RECURRENT: Final = {"linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_value_heads": 32}
 MODELS: Final[dict[str, dict[str, Any]]] = {
     "llama": _LLAMA,
-    "ungrouped": _LLAMA | {"num_hidden_layers": 1, "num_key_value_heads": 32, "vocab_size": 512},
     "whole llama": CONFIGS["Llama-3.1-8B"],
     "qwen3": _LLAMA | {"model_type": "qwen3", "head_dim": 128},
     "gemma-2": ALL_CONFIGS["gemma-2"] | _SIZES | {"sliding_window": 1024},
@@ -44,7 +41,6 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     "experts": CONFIGS["Qwen3-30B-A3B"] | {"num_hidden_layers": 2, "num_experts": 16},
     "recurrent": ALL_CONFIGS["qwen3.5"] | _SIZES | _RECURRENT | {"linear_num_key_heads": 16},
 }
-_SAMPLING: Final = SamplingSection(max_tokens=2, stop_tokens=(7,), rewards=(Reward(kind="exact"),))
 _PORTABLE: Final = ComputeClass(id="0" * 64, name="portable", kind="portable")
 
 
@@ -58,15 +54,10 @@ def make_spec(name: str, kind: str, *, seq_len: int = 2048, **settings: Any) -> 
 
 
 def run_step(spec: JobSpec, group: int = memory.RESIDENT) -> None:
-    """Run the passes of one group of full microbatches, after sampling if the job samples."""
+    """Run the passes of one group of full microbatches."""
     stage, config = make_stage(spec, 0, "cuda", group=group), training_config(spec)
     tokens = torch.ones(config.microbatch_size, spec.model.seq_len, dtype=torch.int64)
-    if config.objective == "dpo":
-        tokens[:, spec.model.seq_len // 2] = ~1
-    if config.sampling is not None:
-        longest = spec.model.seq_len - config.sampling.max_tokens
-        stage.sample([[1] * (longest - row) for row in range(config.rows_per_step)], config, 0)
-    microbatch = Microbatch(tokens, tokens.abs(), advantages=torch.ones(len(tokens)))
+    microbatch = Microbatch(tokens, tokens)
     stage.run_microbatches([microbatch] * max(1, group), config, tokens.numel())
     stage.accumulated_gradient()
 
@@ -105,8 +96,6 @@ def test_local_steps_with_muon(name: str, kind: str, seq_len: int) -> None:
         ("llama", "portable", {"seq_len": 512, "microbatch_size": 4}, 0),
         soak("llama", "bf16", {}, 4),
         soak("llama", "bf16", {"method": "full"}, 0),
-        soak("llama", "bf16", {"objective": "dpo"}, 0),
-        soak("llama", "bf16", {"objective": "grpo", "sampling": _SAMPLING, "batch_size": 32}, 0),
         soak("qwen3", "fp32", {"seq_len": 9000}, 0),
         soak("gemma-2", "bf16", {"seq_len": 4096}, 0),
         soak("gemma-3", "bf16", {"seq_len": 9000}, 0),
@@ -116,7 +105,6 @@ def test_local_steps_with_muon(name: str, kind: str, seq_len: int) -> None:
         soak("qwen3", "portable", {"seq_len": 8192, "quantization": "nf4"}, 0),
         soak("llama", "portable", {}, 2),
         soak("llama", "portable", {"method": "full"}, 0),
-        soak("llama", "portable", {"objective": "grpo", "sampling": _SAMPLING, "batch_size": 32, "seq_len": 512}, 0),
         soak("gemma-2", "portable", {}, 0),
         soak("recurrent", "portable", {}, 0),
     ],
@@ -127,54 +115,6 @@ def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[s
     spec = make_spec(name, kind, **settings)
     run_step(spec, group)
     assert_tight_bound(memory.stage_device_bytes(spec, group))
-
-
-@pytest.mark.parametrize(
-    ("name", "kind"),
-    [
-        *((name, "bf16") for name in ("qwen3", "gemma-2", "gemma-3", "experts")),
-        soak("qwen3", "fp32"),
-        *(soak(name, "portable") for name in ("qwen3", "gemma-2", "ungrouped")),
-    ],
-)
-@on_gpu(LARGE_CARD)
-def test_waves_stay_within_their_estimate(name: str, kind: str) -> None:
-    sampling = replace(_SAMPLING, group_size=256, wave_size=512, max_tokens=4)
-    spec = make_spec(name, kind, seq_len=256, objective="grpo", sampling=sampling, batch_size=1024)
-    run_step(spec)
-    assert_tight_bound(memory.stage_device_bytes(spec))
-
-
-@pytest.mark.parametrize("kind", ["bf16", soak("portable")])
-@on_gpu(LARGE_CARD)
-def test_recurrent_waves_of_short_prompts_stay_within_their_estimate(kind: str) -> None:
-    sampling = replace(_SAMPLING, wave_size=256)
-    spec = make_spec("recurrent", kind, seq_len=6, objective="grpo", sampling=sampling, batch_size=256)
-    stage = make_stage(spec, 0, "cuda", group=memory.RESIDENT)
-    stage.sample([[row] * 4 for row in range(256)], training_config(spec), None)
-    assert_tight_bound(memory.stage_device_bytes(spec))
-
-
-@pytest.mark.soak
-@on_gpu(LARGE_CARD)
-def test_a_forced_pass_and_the_sampling_after_its_mismatch_stay_within_the_estimate() -> None:
-    sampling = replace(_SAMPLING, group_size=128, wave_size=128, max_tokens=9)
-    spec = make_spec("qwen3", "portable", seq_len=1024, objective="grpo", sampling=sampling, batch_size=128)
-    claimed = Completions(torch.ones(128, 9, dtype=torch.int32), torch.ones(128, 9), torch.ones(128, 1))
-    make_stage(spec, 0, "cuda", group=memory.RESIDENT).sample([[1] * 1015], training_config(spec), 0, claimed)
-    assert_tight_bound(memory.stage_device_bytes(spec))
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("family", ALL_CONFIGS)
-@on_gpu(LARGE_CARD)
-def test_a_wave_of_distinct_prompts_stays_within_its_estimate_in_each_family(family: str) -> None:
-    model = with_architecture(ModelSection(name=family, seq_len=32, digest="0" * 64), ALL_CONFIGS[family])
-    sampling = replace(_SAMPLING, wave_size=128, max_tokens=4)
-    spec = make_job_spec(model, objective="grpo", sampling=sampling, batch_size=128, precision="bf16")
-    stage = make_stage(spec, 0, "cuda", group=memory.RESIDENT)
-    stage.sample([[row] * (28 - row % 2) for row in range(128)], training_config(spec), None)
-    assert torch.cuda.max_memory_allocated() <= memory.stage_device_bytes(spec) - memory.GPU_RUNTIME_BYTES
 
 
 @pytest.mark.soak

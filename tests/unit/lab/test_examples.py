@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import json
-import runpy
 import shlex
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import click
 import pytest
 
 from sentinel_market.cli.main import cli
-from sentinel_market.engine.corpus.reward_rows import RewardRow
-from sentinel_market.train.rewards.grading import load_graders
-from sentinel_market.train.rewards.inputs import Completion
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -40,42 +34,8 @@ def test_the_demo_teaches_only_commands_that_exist(name: str) -> None:
         parse_command_line(row["messages"][-1]["content"])
 
 
-def test_the_extraction_reward_counts_fields() -> None:
-    scores = {
-        '{"people": 2, "day": "Friday"}': 1,
-        '{"day": "Fri", "people": 2}': 1 / 2,
-        '{"people": 2}': 1 / 2,
-        '{"day": "Friday", "people": 2, "time": null}': 2 / 3,
-        '{"day": "Friday", "people": two}': 0,
-        '["day", "people"]': 0,
-        "": 0,
-    }
-    row = RewardRow(prompt=[{"role": "user", "content": "Hi"}], columns={"answer": '{"day": "Friday", "people": 2}'})
-    completions = [Completion(text=text, answer=text) for text in scores]
-    (grader,) = load_graders([f"{EXAMPLES / 'extraction' / 'rewards.py'}:fields_match"])
-
-    assert grader.score([row] * len(scores), completions) == list(scores.values())
-
-
 @pytest.mark.parametrize("name", ["notebook.ipynb", "colab.ipynb"])
 def test_a_notebook_stores_no_output(name: str) -> None:
     for cell in json.loads((EXAMPLES / name).read_text())["cells"]:
         assert not cell.get("outputs")
         assert cell.get("execution_count") is None
-
-
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "ATTACH ':memory:' AS other",
-        "DELETE FROM orders",
-        "SELECT SUM(a.price) FROM orders a, orders b, orders c, orders d",
-        "SELECT randomblob(1000000)",
-    ],
-)
-def test_the_sql_tool_only_reads_within_limits(sql: str) -> None:
-    with closing(runpy.run_path(str(EXAMPLES / "sql" / "shop.py"))["Shop"]()) as shop:
-        shop.reset(0, "SELECT COUNT(DISTINCT name) FROM orders")
-        assert shop.answer == "12"
-        with pytest.raises(sqlite3.DatabaseError):
-            shop.query(sql)

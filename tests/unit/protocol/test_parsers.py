@@ -100,28 +100,11 @@ def test_a_job_of_another_version_says_who_must_update() -> None:
         replace(make_spec(), version=PROTOCOL_VERSION + 1).checked()
 
 
-def test_new_fields_leave_the_bytes_of_an_old_job_file_as_they_are() -> None:
+def test_a_job_file_with_other_fields_is_only_shown_and_names_the_way_out() -> None:
     file = (Path(__file__).parents[2] / "vectors" / "job-21.json").read_bytes().rstrip()
-    assert JobSpec.from_bytes(file).version == 21
-
-
-def old_dpo_job_file(objective_args: bytes) -> bytes:
-    file = (Path(__file__).parents[2] / "vectors" / "job-21.json").read_bytes().rstrip()
-    file = file.replace(b'"sft"', b'"dpo"').replace(b'"full"', b'"lora"')
-    return file.replace(b'"objective_args": {}', b'"objective_args": ' + objective_args)
-
-
-def test_an_old_job_file_keeps_its_beta_and_its_bytes() -> None:
-    file = old_dpo_job_file(b'{\n   "beta": 2.0\n  }')
-    spec = JobSpec.from_bytes(file)
-    assert spec.training.beta == 2
-    assert spec.to_bytes() == file
-
-
-@pytest.mark.parametrize("table", [b"0.1", b"null", b'{"tau": 1.0}', b'{"beta": "1"}', b'{"beta": NaN}'])
-def test_a_malformed_beta_is_refused(table: bytes) -> None:
-    with pytest.raises(SpecError):
-        JobSpec.from_bytes(old_dpo_job_file(table))
+    with pytest.raises(SpecError, match=r"protocol version 21, .* use the release that posted it"):
+        JobSpec.from_bytes(file)
+    assert JobSpec.from_archive(file).version == 21
 
 
 def test_a_job_of_an_earlier_version_is_read_but_not_served(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ _prepared: dict[str, PreparedData] = {}
 def prepare_once(data: Any, tokenizer: Any, options: DataSettings) -> PreparedData:
     """Call `prepare`, or copy its earlier result for the same rows in memory, tokenizer and options."""
     has_rows = isinstance(data, list) and all(isinstance(row, dict) for row in data)
-    if not has_rows or options.split.validation or options.split.earlier_data or options.rows.task:
+    if not has_rows or options.split.validation or options.split.earlier_data:
         return prepare(data, tokenizer, options)
     settings = tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
     key = json.dumps([data, settings, repr(options)])

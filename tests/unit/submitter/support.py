@@ -104,9 +104,7 @@ def plan(model: Path | str | None = None, *, rows: Any = ROWS, **options: Any) -
 def interrupt(first: TrainPlan, *, steps: int = 2) -> EarlierJob:
     """Return a checkpoint of this run that has no weights."""
     start = StartSection(checkpoint="a" * 64, steps=steps, sequences=steps * first.spec.training.batch_size)
-    return EarlierJob(
-        spec=first.spec, source=first.source, data=first.data, reward_data=first.reward_data, start=start, blobs=()
-    )
+    return EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
 
 
 def continue_from(first: TrainPlan, **changes: Any) -> Quote:

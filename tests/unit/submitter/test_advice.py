@@ -10,6 +10,7 @@ import pytest
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.submitter.progress import JobProgress, read_progress
+from sentinel_market.train.output.record import RunSources
 from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import CONTACT_SECONDS, accepted_job, verifier_status
 
@@ -26,7 +27,7 @@ def read(wait: Wait, *, planned_seconds: int = 600, silence: int = 0, pool: int 
     history.spec = spec
     history.chain.pools.find_pool_number.return_value = pool
     history.chain.network.contact_seconds = CONTACT_SECONDS
-    return read_progress(history, [verifier_status("working", age=silence)], wait)
+    return read_progress(history, [verifier_status("working", age=silence)], wait, RunSources(validation_sequences=400))
 
 
 @pytest.mark.parametrize(("planned_seconds", "patience"), [(600, 180), (21 * 86_400, 18_144)])
@@ -45,3 +46,7 @@ def test_the_reasons_of_idle_workers_are_notes_and_no_wait() -> None:
     progress = read(Wait(skips=("A worker skips the job: it pays too little.",)))
 
     assert (progress.notes, progress.wait) == (("A worker skips the job: it pays too little.",), None)
+
+
+def test_the_progress_says_what_a_validation_loss_covers() -> None:
+    assert read(Wait()).validation_coverage == f"{make_spec().training.eval_sequences} of 400 sequences"

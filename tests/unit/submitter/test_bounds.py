@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from lab.bench.price_table import make_mixed_request
@@ -19,16 +17,6 @@ def test_the_start_fee_pays_for_the_first_evaluation() -> None:
     requests = [make_mixed_request(batch_size=8, eval_sequences=count) for count in (1, 8)]
     few, many = (plan_terms(plan_job(request), request.options, request.market).start_fee for request in requests)
     assert few < many
-
-
-def test_a_dpo_evaluation_counts_its_reference_model() -> None:
-    plan = plan_job(make_mixed_request(batch_size=8))
-    without = replace(plan.spec, training=replace(plan.spec.training, eval_sequences=0))
-    sft, dpo = (
-        workload.checking_seconds(plan.spec) - workload.checking_seconds(without)
-        for workload in (plan.workload, replace(plan.workload, objective="dpo", uses_reference_model=True))
-    )
-    assert dpo == pytest.approx(2 * sft)
 
 
 def test_rounds_that_end_by_their_time_are_priced_with_their_audits() -> None:

@@ -21,7 +21,6 @@ from tests.unit.submitter.support import PORTABLE, chat_rows, network, plan, quo
 pytestmark = pytest.mark.slow
 
 ROWS = chat_rows(40)
-PAIRS = [{"prompt": row["prompt"], "chosen": row["completion"], "rejected": "No."} for row in ROWS]
 END_OF_TURN = Encoder(byte_tokenizer()).end_of_answer_id
 
 
@@ -54,7 +53,6 @@ def test_experts_count_in_full_for_memory_and_by_their_share_for_compute(tmp_pat
 @pytest.mark.parametrize(
     ("family", "options", "named"),
     [
-        ("qwen3.5", {"objective": "dpo", "rows": PAIRS}, "--objective sft"),
         ("qwen3.5", {"target_modules": ["q_proj"], "stages": 4}, "stage 0 of 4"),
         ("gemma-4-e2b", {"stages": 2}, "--stages 1"),
         ("gemma-4-moe", {"method": "full"}, "--method lora"),

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from lab.bench.price_table import CONFIGS, make_job_request
-from lab.bench.rl_price import agent_request
 from sentinel_market.engine.config.spec import TrainingSection
 from sentinel_market.estimates.memory import stage_device_bytes
 from sentinel_market.node.estimates.workload import JobWorkload
@@ -110,12 +109,6 @@ def test_a_pipeline_sends_at_most_one_tensor_in_a_round_trip() -> None:
     distant = MACHINES["24gb"].model_copy(update={"uplink": 10**11, "round_trip_ms": 2000})
     workload = plan_job(make_job_request("Llama-3.1-8B", distant, stages=2, microbatch_size=1)).workload
     assert workload.compute_seconds(100) < 100 * 2 < workload.step_seconds(100, 8)
-
-
-def test_each_turn_of_an_agent_takes_round_trips_of_the_worker() -> None:
-    near = plan_job(agent_request(compute_class="portable")).workload
-    distant = replace(near, hardware=near.worker.model_copy(update={"round_trip_ms": near.worker.round_trip_ms + 1000}))
-    assert distant.step_seconds(32, 8) - near.step_seconds(32, 8) == pytest.approx(4 * 12)
 
 
 def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:

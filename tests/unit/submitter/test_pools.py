@@ -69,7 +69,6 @@ def compare(quoted: Quote, listings: tuple[Listing, ...] = PRICED.online, **term
         (OPEN | {"crowdfund": "two weeks"}, "two weeks"),
         (OPEN | {"crowdfund": "0d"}, "0d"),
         (OPEN | {"allowed_workers": [SUBMITTER]}, "--allow-workers"),
-        (OPEN | {"objective": "grpo", "rewards": ["number"]}, "GRPO"),
     ],
 )
 def test_options_that_a_pool_cannot_have_are_refused(options: dict[str, Any], named: str) -> None:
@@ -210,7 +209,6 @@ def test_no_pool_pays_for_scores_or_for_a_model_that_its_backers_cannot_use(open
     assert find_unfundable(spec) is None
     assert find_unfundable(replace(spec, tokenizer=None))
     assert find_unfundable(replace(spec, model=replace(spec.model, digest="a" * 64)))
-    assert find_unfundable(replace(spec, training=replace(spec.training, sampling=Mock())))
 
 
 def test_a_pool_closes_a_day_before_its_start_checkpoint_expires() -> None:

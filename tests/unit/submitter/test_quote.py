@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.engine.config.fields import GRPO, get_options
+from sentinel_market.engine.config.fields import get_options
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.steps.inputs import read_corpus, train_batch
@@ -206,7 +206,7 @@ def test_each_inherited_option_is_found_in_the_earlier_job() -> None:
     first = quote(steps=40, stages=2, activation_bits=4, replicas=2, keep_history=True, decay_steps=9, eps=1e-6)
     options = continue_from(first).request.options
     for name, declared in get_options(Options).items():
-        if declared.inherit == "resolved" and declared.group != GRPO and name != "beta":  # SFT has no beta.
+        if declared.inherit == "resolved":
             assert getattr(options, name) is not None, name
     assert options.replicas == 2
     assert options.keep_history

@@ -61,7 +61,7 @@ def test_a_receipt_cannot_hide_an_earlier_job_that_has_failed(monkeypatch: pytes
     """The forger states the job as it was before its audits, and may also cut off its records."""
     stated, actual = make_statement(*[PENDING] * 4), make_statement(*[FAILED] * 4)
     earlier = Mock(job_number=1, steps=steps, statement=stated, audits=())
-    receipt = Mock(predecessors=[earlier], records=(), statement=None, warnings=tuple)
+    receipt = Mock(predecessors=[earlier], records=(), statement=actual, audits=(), warnings=tuple)
     receipt.spec.start.steps = 4
     for name in ("find_changes", "differences_from_receipt", "differences_from_chain"):
         monkeypatch.setattr(verify, name, lambda *_: [])
@@ -72,5 +72,5 @@ def test_a_receipt_cannot_hide_an_earlier_job_that_has_failed(monkeypatch: pytes
 
     text = " ".join(verify.verify_result(Mock(), Mock(domain=earlier.domain)).sentences)
 
-    assert actual.verdict.describe() in text
+    assert f"By the chain, job 1 is {actual.verdict.describe()}" in text
     assert "none of the steps" not in text

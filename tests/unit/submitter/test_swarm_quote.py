@@ -10,7 +10,6 @@ import pytest
 from lab.bench.swarm_price import (
     GIGABIT,
     ideal_seconds,
-    make_grpo_request,
     make_paper_request,
     make_scaling_request,
     make_swarm_request,
@@ -161,14 +160,6 @@ def test_a_card_at_a_quarter_of_the_fastest_pace_takes_the_job() -> None:
     )
 
     assert pay >= slowest.hourly_price
-
-
-@pytest.mark.slow
-def test_a_synchronous_round_is_a_little_longer_than_an_update_without_graphs() -> None:
-    plan = plan_job(make_grpo_request(2))
-    workload = plan.workload
-    update_seconds = workload.step_seconds(plan.spec.training.batch_size, plan.spec.training.bits)
-    assert 1.2 * update_seconds < plan.spec.rounds.seconds < 1.3 * update_seconds
 
 
 @pytest.mark.slow

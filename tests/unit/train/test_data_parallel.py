@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ import torch
 
 import sentinel_market
 from sentinel_market.engine.compute import device
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train import data_parallel, loop, tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -24,7 +24,7 @@ from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.planning import local
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.terminal import Terminal
-from sentinel_market.utils.errors import ConfigError, ProcessFailedError, RewardError, SpecError
+from sentinel_market.utils.errors import ConfigError, DivergedError, ProcessFailedError, SpecError
 from sentinel_market.utils.isolation import ChildProcess
 from sentinel_market.utils.settings import load_settings
 from testbed.models import ALL_CONFIGS, make_job_spec, write_model
@@ -36,34 +36,11 @@ pytestmark = pytest.mark.slow
 
 TWO: Final = "cpu,cpu"
 TUNE: Final = ("tune", "base", "rows.jsonl", "--steps", "5", "--batch-size", "4", "--device", TWO, "--yes")
-PAIRS: Final = [{"prompt": f"{number}?", "chosen": "Yes", "rejected": "No" * number} for number in range(1, 25)]
-PROMPTS: Final = [{"prompt": f"Count to {number}.", "number": number} for number in range(24)]
 
 
-def sum_remainders(completions: list[Any], number: list[int], **_: Any) -> list[float]:
-    """A reward that depends on its row, so that a device with another one's rows gets other scores."""
-    scores = []
-    for completion, own_number in zip(completions, number, strict=True):
-        scores.append(sum(ord(character) % (own_number + 2) for character in str(completion)))
-    return scores
-
-
-class Echo:
-    """A conversation whose number of turns depends on the model's text."""
-
-    def reset(self, **_: Any) -> str:
-        return "Go."
-
-    def respond(self, text: str) -> str | None:
-        signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))  # Only the main thread may do this.
-        return "More." if len(text.encode()) % 3 else None
-
-
-GRPO: Final = {"objective": "grpo", "rewards": sum_remainders, "group_size": 2, "max_tokens": 4}
 CASES: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
     "sft": (chat_rows(60), {"method": "full", "schedule": "wsd", "steps": 15}),
-    "dpo": (PAIRS, {"objective": "dpo", "warmup_steps": 1, "decay_steps": 1}),
-    "grpo": (PROMPTS, GRPO),
+    "lora": (chat_rows(60), {"warmup_steps": 1, "decay_steps": 1}),
     "local steps": (chat_rows(60), {"method": "full", "local_steps": 2, "optimizer": "muon"}),
     "pipeline": (chat_rows(60), {"stages": 2, "bits": 32}),
     "portable": (chat_rows(60), {"compute_class": "portable"}),
@@ -122,7 +99,7 @@ def before_step(monkeypatch: pytest.MonkeyPatch, step: int, action: Any) -> None
 
 def get_child(run: loop.LocalRun) -> ChildProcess:
     assert run._peers
-    return run._peers._peers[0].process
+    return run._peers._processes[1]
 
 
 def kill_peer(run: loop.LocalRun) -> None:
@@ -133,7 +110,7 @@ def kill_peer(run: loop.LocalRun) -> None:
 
 @pytest.mark.parametrize(
     ("case", "num_devices"),
-    [("sft", 2), ("dpo", 2), ("grpo", 3), ("local steps", 2), soak("pipeline", 2), soak("portable", 2)],
+    [("sft", 2), ("lora", 3), ("local steps", 2), soak("pipeline", 2), soak("portable", 2)],
 )
 def test_devices_have_the_bits_of_replicas_in_turn(case: str, num_devices: int) -> None:
     rows, values = CASES[case]
@@ -144,7 +121,7 @@ def test_devices_have_the_bits_of_replicas_in_turn(case: str, num_devices: int) 
     assert together.first_and_last == in_turn.first_and_last
     assert together.steps == in_turn.steps // num_devices
     assert together.end.sequences == in_turn.end.sequences
-    assert together.end.tokens == pytest.approx(in_turn.end.tokens, rel=0.05)  # Both are estimates.
+    assert together.end.tokens == in_turn.end.tokens
 
 
 def test_earlier_work_with_more_threads_changes_no_bit() -> None:
@@ -168,24 +145,6 @@ def test_a_peer_gets_no_read_only_buffer() -> None:
     assert isinstance(blobs[0], bytes)  # `from_buffer` copies only bytes, and torch would warn.
 
 
-def test_episodes_of_unequal_lengths_are_answered_in_the_first_process() -> None:
-    calls = []
-
-    def reward(completions: list[Any], trainer_state: Any, **columns: Any) -> list[float]:
-        calls.append((os.getpid(), trainer_state.global_step, trainer_state.max_steps))
-        return sum_remainders(completions, **columns)
-
-    config = Path("base", "generation_config.json")  # More tokens end a turn.
-    config.write_text(f'{{"eos_token_id": {list(range(0, 14, 2))}}}')
-    values = GRPO | {"rewards": reward, "environment_factory": Echo, "max_tokens": 90, "batch_size": 4, "steps": 2}
-    values |= {"validation": "0", "max_tool_calling_iterations": 3}
-    with mock.patch.object(data_parallel.Peers, "_send", autospec=True, side_effect=data_parallel.Peers._send) as send:
-        together = train(plan(PROMPTS, **values), "together")
-    assert any(isinstance(call.args[2], dict) and call.args[2] for call in send.call_args_list)  # A peer got replies.
-    assert calls == [(os.getpid(), step, 2) for step in (0, 0, 1, 1)]
-    assert together.checkpoint == train(plan(PROMPTS, **as_replicas(values, 2)), "in-turn").checkpoint
-
-
 def test_the_user_sees_the_steps_and_the_batch_of_all_devices(sentinel: CommandLine) -> None:
     output = sentinel(*TUNE, "--out", "model", "--save-steps", "2", "--eval-steps", "2").output
     assert "5 steps of 4 examples" in output
@@ -199,16 +158,16 @@ def test_the_user_sees_the_steps_and_the_batch_of_all_devices(sentinel: CommandL
 @pytest.mark.parametrize("fault", ["kill", "kill in the exchange", "interrupt"])
 def test_the_same_command_resumes(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     def kill_in_exchange(run: loop.LocalRun) -> None:
-        assert run._peers
-        process, release = get_child(run)._process, run._peers._release
+        child = get_child(run)
+        process, send = child._process, child.send
         assert process
 
-        def release_a_dying_peer() -> None:
+        def release_a_dying_peer(answer: object) -> None:
             process.suspend()
-            release()
+            send(answer)
             process.kill()
 
-        monkeypatch.setattr(run._peers, "_release", release_a_dying_peer)
+        monkeypatch.setattr(child, "send", release_a_dying_peer)
 
     expected = train(plan(steps=5, batch_size=4, name="whole"), "whole")
     faults = {"kill": kill_peer, "kill in the exchange": kill_in_exchange}
@@ -220,16 +179,16 @@ def test_the_same_command_resumes(sentinel: CommandLine, monkeypatch: pytest.Mon
     assert read_record(Path("model")).checkpoint == expected.checkpoint
 
 
-def test_a_reward_that_fails_for_a_peer_stops_the_run_and_its_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, children = [], []
+def test_a_failure_in_the_first_process_stops_the_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    children = []
 
-    def reward(completions: list[Any], **_: Any) -> list[float]:
-        calls.append(completions)
-        return [1 / (4 - len(calls))] * len(completions)
+    def diverge(run: loop.LocalRun) -> None:
+        children.append(get_child(run))
+        monkeypatch.setattr(run._trainer, "compute", mock.Mock(side_effect=NonFiniteError("NaN")))
 
-    before_step(monkeypatch, 1, lambda run: children.append(get_child(run)))
-    with pytest.raises(RewardError, match="ZeroDivisionError"):
-        train(plan(PROMPTS, **(GRPO | {"rewards": reward}), validation="0"), "model")
+    before_step(monkeypatch, 2, diverge)
+    with pytest.raises(DivergedError):
+        train(plan(validation="0"), "model")
     assert read_record(Path("model")).steps == 1
     with pytest.raises(ProcessFailedError):
         children[0].require_running()
@@ -274,7 +233,6 @@ def test_the_memory_of_all_processes_is_planned() -> None:
     ("values", "message"),
     [
         ({"batch_size": 7}, "--batch-size 7; use a multiple of 2"),
-        (GRPO | {"batch_size": 6}, "--batch-size 6; use a multiple of 4"),
         ({"replicas": 4}, "replicas is 4"),
         ({"device": "cpu,"}, "--device cpu,"),
         ({"device": "cpu,cuda:0"}, "--device cpu,cuda:0"),
@@ -282,7 +240,7 @@ def test_the_memory_of_all_processes_is_planned() -> None:
 )
 def test_a_contradiction_is_named(values: dict[str, Any], message: str) -> None:
     with pytest.raises((ConfigError, SpecError), match=message):
-        plan(PROMPTS if "objective" in values else "rows.jsonl", **values)
+        plan(**values)
 
 
 def test_gpus_are_listed(monkeypatch: pytest.MonkeyPatch) -> None:

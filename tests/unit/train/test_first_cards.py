@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from sentinel_market.engine.compute import fusion, graphs
+from sentinel_market.engine.compute import fusion
 from sentinel_market.engine.compute.classes import identify_class
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.conformance import self_test
@@ -25,7 +25,6 @@ from sentinel_market.train.evaluation.generation import choose_precision, plan_g
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import SentinelError
 from testbed.models import make_job_spec
-from testbed.shapes import QWEN3_SIZES
 from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels
 from tests.support.variants import soak
 from tests.unit.submitter.support import sparse_model, write_rows
@@ -35,12 +34,14 @@ pytestmark = pytest.mark.slow
 
 MAC: Final = Gpu(memory_gib=15, has_fp64=False)
 T4: Final = Gpu(memory_gib=15, has_bf16=False)
-_QWEN3_1_7B: Final = QWEN3_8B | QWEN3_SIZES["1.7B"] | {"tie_word_embeddings": True}
-# These are the flags of each objective, and the tokens of its prompts.
-_JOBS: Final = {
-    "sft": ("--batch-size 2", 8000),
-    "grpo": ("--objective grpo --reward exact --batch-size 16 --max-tokens 256", 250),
+_QWEN3_1_7B: Final = QWEN3_8B | {
+    "hidden_size": 2048,
+    "intermediate_size": 6144,
+    "num_hidden_layers": 28,
+    "num_attention_heads": 16,
+    "tie_word_embeddings": True,
 }
+_PROMPT_TOKENS: Final = 8000
 
 
 @on_gpu(MAC)
@@ -51,7 +52,7 @@ def test_the_simulated_mac_refuses_fp64() -> None:
         torch.ones(2, device="cuda").sum(dtype=torch.float64)
 
 
-@pytest.mark.parametrize("name", [name if name == "sampling" else soak(name) for name in load_vectors()["steps"]])
+@pytest.mark.parametrize("name", [name if name == "llama-3.2" else soak(name) for name in load_vectors()["steps"]])
 @on_gpu(MAC)
 def test_a_mac_computes_each_kind_of_step(name: str) -> None:
     case = StepCase(**load_vectors()["steps"][name])
@@ -101,31 +102,13 @@ def test_a_job_file_with_bf16_for_a_t4_is_invalid(lora: ModelSection) -> None:
         JobSpec.from_bytes(spec.to_bytes())
 
 
-def sample_and_count_warnings(portable: bool) -> tuple[str, int]:
-    case = StepCase(**load_vectors()["steps"]["sampling"], seq_len=6)
-    with temporary_store(), patch.object(graphs.log, "warning") as warning:
-        (stage,) = case.build_stages(portable=portable, device="cuda")
-        return case.sample_long_batch(stage, "fp32"), warning.call_count
-
-
-@pytest.mark.parametrize("portable", [False, soak(True)])
-def test_sampling_keeps_its_bits_after_a_failed_capture_or_a_wrong_replay(portable: bool) -> None:
-    expected, num_warnings = call_on_gpu(Gpu(), sample_and_count_warnings, portable)
-    assert num_warnings == 0
-    for gpu in (Gpu(capture_fails=True), Gpu(replay_is_wrong=True)):
-        digest, num_warnings = call_on_gpu(gpu, sample_and_count_warnings, portable)
-        assert digest == expected
-        assert num_warnings == 1
-
-
-def tune(gpu: Gpu, folder: Path, objective: str) -> Outcome:
+def tune(gpu: Gpu, folder: Path) -> Outcome:
     """Train Qwen3-1.7B for one step."""
-    flags, length = _JOBS[objective]
-    rows = [{"prompt": f"{row} " + "a" * length, "completion": "yes"} for row in range(3)]
+    rows = [{"prompt": f"{row} " + "a" * _PROMPT_TOKENS, "completion": "yes"} for row in range(3)]
     data, validation = write_rows(folder / "train.jsonl", rows[:2]), write_rows(folder / "validation.jsonl", rows[2:])
     model = sparse_model(folder / "base", **_QWEN3_1_7B)
-    options = ("--validation", validation, "--steps", 1, "--seq-len", length + 300, "--out", folder / "result", "--yes")
-    return run(gpu, folder, "tune", model, data, *options, *flags.split())
+    options = ("--steps", 1, "--batch-size", 2, "--seq-len", _PROMPT_TOKENS + 300, "--out", folder / "result", "--yes")
+    return run(gpu, folder, "tune", model, data, "--validation", validation, *options)
 
 
 def run(gpu: Gpu, folder: Path, *arguments: object) -> Outcome:
@@ -136,12 +119,9 @@ def run(gpu: Gpu, folder: Path, *arguments: object) -> Outcome:
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("objective", _JOBS)
 @pytest.mark.parametrize(("gpu", "precision"), [(MAC, "bf16"), (T4, "fp32")], ids=["mac", "t4"])
-def test_a_model_of_true_size_stays_within_its_plan(
-    gpu: Gpu, precision: Precision, objective: str, tmp_path: Path
-) -> None:
-    trained = tune(gpu, tmp_path, objective)
+def test_a_model_of_true_size_stays_within_its_plan(gpu: Gpu, precision: Precision, tmp_path: Path) -> None:
+    trained = tune(gpu, tmp_path)
     record = read_record(tmp_path / "result")
     assert record.steps == 1
     assert record.spec.training.precision == precision

@@ -12,7 +12,7 @@ import torch
 
 import sentinel_market
 from sentinel_market import UserError
-from sentinel_market.engine.config.fields import get_options, require_names
+from sentinel_market.engine.config.fields import get_options, validate_values
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.keywords import keyword_errors
 from sentinel_market.utils.errors import SpecError
@@ -29,7 +29,7 @@ def reword(message: str) -> str:
     [
         ("the model's --seq-len 64 is the data's", "the model's seq_len=64 is the data's"),
         ("use --method lora, or --validation 0.1.", "use method='lora', or validation=0.1."),
-        ("add --reward FILE.py:FUNCTION; or --local", "add rewards='FILE.py:FUNCTION'; or network=False"),
+        ("add --chat-template FILE; or --local", "add chat_template='FILE'; or network=False"),
         ("add --map prompt=a,completion=b, or not", "add map='prompt=a,completion=b', or not"),
         ("use --prompt '{a} --steps'", "use prompt='{a} --steps'"),
         ("--allow-workers is wrong (see --bits)", "allowed_workers is wrong (see bits)"),
@@ -54,8 +54,8 @@ def test_commands_values_and_foreign_flags_stay(message: str) -> None:
 
 @pytest.mark.parametrize("network", [False, True])
 def test_tune_names_keywords(network: bool) -> None:
-    with pytest.raises(UserError, match=r"^group_size .* objective='grpo'"):
-        sentinel_market.tune("model", "data", group_size=4, network=network)
+    with pytest.raises(UserError, match=r"decay_steps=4; use schedule='wsd'$"):
+        sentinel_market.tune("model", "data", schedule="constant", decay_steps=4, network=network)
 
 
 @pytest.mark.slow
@@ -65,11 +65,10 @@ def test_no_name_of_trl_gets_a_look_alike() -> None:
     classes = [getattr(trl, method + kind) for method in ("SFT", "DPO", "GRPO") for kind in ("Config", "Trainer")]
     names = {name for item in classes for name in inspect.signature(item).parameters}
     assert {"reward_funcs", "num_train_epochs"} <= names
-    assert Options.from_values({"objective": "dpo", "beta": 0.04}).beta == 0.04
     messages = []
     for name in names - set(get_options(Options)):
         with pytest.raises(UserError, match=name) as caught:
-            require_names([name], get_options(Options))
+            validate_values(Options, {name: 1})
         messages.append(str(caught.value))
     assert not [message for message in messages if "did you mean" in message]
 

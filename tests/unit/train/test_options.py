@@ -36,11 +36,11 @@ def list_flags(command: click.Command) -> set[str]:
 def test_every_option_has_a_flag_and_a_continuation_has_none_for_the_fixed_ones() -> None:
     assert list_flags(tune) == {field.name for field in fields(Options)}
     assert {"steps", "weight_decay", "budget", "seq_len", "validation"} <= list_flags(continue_job)
-    assert not {"lora_rank", "objective"} & list_flags(continue_job)
+    assert not {"lora_rank", "method"} & list_flags(continue_job)
 
 
 def test_every_training_setting_is_an_option() -> None:
-    assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= get_options(TrainOptions).keys()
+    assert {field.name for field in fields(TrainingSection)} <= get_options(TrainOptions).keys()
 
 
 def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
@@ -55,7 +55,7 @@ def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
         Trial(z_loss=2)
 
 
-@pytest.mark.parametrize(("command", "count"), [(tune, 24), (continue_job, 21)])
+@pytest.mark.parametrize(("command", "count"), [(tune, 22), (continue_job, 20)])
 def test_the_help_has_the_main_flags_and_points_to_all(command: click.Command, count: int) -> None:
     def read_flags(help_flag: str) -> set[str]:
         output = CliRunner().invoke(command, [help_flag]).output
@@ -95,14 +95,9 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
         ({"verifiers": ["bob"]}, "verifiers is ['bob']; it must be a list of addresses"),
         ({"name": "a/b"}, "name is 'a/b'; it must be up to 64 letters"),
-        ({"beta": 1}, "beta is 1, but the objective sft has none"),
-        ({"objective": "dpo", "stages": 2}, "stages is 2; the objective dpo needs --stages 1"),
         ({"learning_rate": 0.1, "min_learning_rate": 0.2}, "min_learning_rate is 0.2; it must be"),
         ({"steps": 5, "warmup_steps": 6.0}, "warmup_steps is 6.0; it must be an integer"),
-        ({"temperature": 0.5}, "--temperature is for GRPO"),
-        ({"max_tool_calling_iterations": 3}, "--max-tool-calling-iterations is for GRPO"),
         ({"epoch": 1}, "there is no option epoch; did you mean epochs?"),
-        ({"num_generations": 4}, "there is no option num_generations; use group_size"),
     ],
 )
 def test_a_bad_option_is_named_with_its_value_and_its_range(values: dict[str, Any], sentence: str) -> None:
@@ -127,9 +122,9 @@ def test_a_linear_schedule_and_all_linear_are_flags_keys_and_keywords(tmp_path: 
 
 def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None:
     config = tmp_path / "job.toml"
-    config.write_text("steps = 9\nkeep_history = true\nbeta = 2\n")
-    values = parse("--config", str(config), "--beta", "3", "--epochs", "2")
-    assert values == {"keep_history": True, "beta": 3.0, "epochs": 2}
+    config.write_text("steps = 9\nkeep_history = true\nweight_decay = 2\n")
+    values = parse("--config", str(config), "--weight-decay", "3", "--epochs", "2")
+    assert values == {"keep_history": True, "weight_decay": 3.0, "epochs": 2}
 
 
 @pytest.mark.parametrize("text", ["4100000000", "4100000k", "4100M", "4.1B", "0.0041T", "4.1e9"])
@@ -141,7 +136,7 @@ def test_a_budget_of_tokens_replaces_the_length_in_the_config_file(text: str, tm
 def test_a_repeated_flag_keeps_all_its_items() -> None:
     assert parse("--target-modules", "q_proj", "--target-modules", "a,b") == {"target_modules": ("q_proj", "a", "b")}
     assert parse("--map", "prompt=q", "--map", "ignore=a") == {"map": "prompt=q,ignore=a"}
-    assert parse("--reward", "contains start=,") == {"rewards": ("contains start=,",)}
+    assert parse("--metric", "contains start=,") == {"metrics": ("contains start=,",)}
     assert parse("--trainable-tokens", "none") == {"trainable_tokens": ()}
     assert parse() == {}
 

@@ -36,11 +36,12 @@ def test_a_wait_gets_one_line_each_time_it_changes(capsys: pytest.CaptureFixture
 def test_events_are_printed_once_and_in_their_order(capsys: pytest.CaptureFixture[str]) -> None:
     waiting = TrainProgress(steps=2, wait="waiting")
     first = TrainProgress(steps=2, step=1, loss=3.0, validation=(ValidationPoint(0, "", 4.0),), notes=("a note",))
+    first = replace(first, validation_coverage="9 of 44 sequences")
     last = replace(first, step=2, loss=2.0, validation=(*first.validation, ValidationPoint(2, "", 1.0)))
     with ProgressPrinter(Terminal()) as printer:
         for progress in (waiting, waiting, first, replace(first, seconds_left=9), last, last):
             printer.show(progress)
-    expected = ["waiting", "4.000", "3.000", "a note", "2.000", "1.000"]
+    expected = ["waiting", "4.000", "3.000", "a note", "2.000", "1.000 after step 2, on 9 of 44 sequences"]
     assert all(part in line for part, line in zip(expected, capsys.readouterr().out.splitlines(), strict=True))
 
 

@@ -48,6 +48,7 @@ from sentinel_market.utils.errors import ConfigError, DivergedError, SpecError
 from sentinel_market.utils.settings import load_settings
 from testbed.models import ALL_CONFIGS, write_model
 from tests.support.command_line import CommandLine
+from tests.support.results import without_card
 from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, quote, write_rows
 
@@ -162,7 +163,7 @@ def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages
         assert run.steps == 2
         with pytest.raises(ConfigError, match="another process"):
             train(again, "base-tuned")
-    assert train(again, "base-tuned").files == whole.files
+    assert without_card(train(again, "base-tuned")) == without_card(whole)
     assert plan(stages=stages).folder == Path("base-tuned-2")
 
 
@@ -214,7 +215,7 @@ def test_a_damaged_or_hostile_state_is_refused() -> None:
             train(planned, "model")
 
     state_file.write_text(json.dumps(state | {"result_names": ["../rows.jsonl", "run-state"]}))
-    link = Path("model/run-state/rollouts")
+    link = Path("model/run-state/trained-rows")
     link.symlink_to(Path("base").resolve())
     with pytest.raises(ConfigError, match="run-state is damaged"):
         train(planned, "model")
@@ -315,7 +316,7 @@ def test_a_local_swarm_streams_its_trained_layers_to_the_same_bits(monkeypatch: 
 
 def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: pytest.MonkeyPatch) -> None:
     losses = iter([5.0, 2.0, 3.0, 4.0])
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(next(losses), None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(next(losses)))
     abandon(plan("model"), steps=4)
     record = train(plan(), "model")
     best = read_record(Path("model", BEST_FOLDER))
@@ -323,7 +324,7 @@ def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: 
     assert best.validation_loss == 2.0
     assert best.steps == 2
     assert find_changes(Path("model")) == []
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(1.0, None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(1.0))
     start = sentinel_market.resume("model", best=True, steps=1).record.spec.start
     assert start == replace(best.end, earliest_decay=2)
 
@@ -424,10 +425,57 @@ def test_a_stopped_result_stays_until_the_model_has_loaded(
     assert not find_changes(Path("model"))
 
 
-def test_a_continued_run_keeps_its_beta() -> None:
-    pairs = [{"prompt": f"{number}+1?", "chosen": str(number + 1), "rejected": "No."} for number in range(24)]
-    sentinel_market.tune("base", pairs, objective="dpo", beta=0.3, steps=1, max_tokens=1, out="model")
-    assert sentinel_market.resume("model", steps=1, dry_run=True).spec.training.beta == 0.3
+def test_each_validation_loss_says_what_it_covers(capsys: pytest.CaptureFixture[str]) -> None:
+    result = sentinel_market.tune("base", "rows.jsonl", steps=2, validation=0.3, eval_sequences=2, max_tokens=1)
+    total = result.record.source.validation_sequences
+    coverage = f"2 of {total} sequences"
+    assert total > 2
+
+    output = capsys.readouterr().out
+    card = (result.folder / "README.md").read_text()
+    lines = re.findall(r"(?i)validation loss\W.*\d\.\d{3}.*", output + card)
+    assert [coverage in line for line in lines] == [True] * 6  # The log has three, the summary one, and the card two.
+    assert f"measured on {coverage}" in " ".join(output.split())
+    assert result.record.validation_coverage == coverage
+    rows = csv.DictReader((result.folder / "loss.csv").read_text().splitlines())
+    assert [row["eval/num_sequences"] for row in rows] == ["2"] * 3
+
+
+def test_the_plan_the_log_the_curve_and_the_card_count_the_same_tokens(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"prompt": f"{number}?", "completion": "a" * (70 + 3 * number)} for number in range(16)]
+    options: dict[str, Any] = {"epochs": 1, "batch_size": 4, "microbatch_size": 4, "seq_len": 128, "validation": 0}
+    true_tokens = int(sentinel_market.tune("base", rows, dry_run=True, **options).read_corpus().train.lengths().sum())
+    first = sentinel_market.tune("base", rows, out="first", **options)
+    first_output = capsys.readouterr().out
+    second = sentinel_market.resume("first", steps=4, out="second")
+
+    for result, output, epochs in ((first, first_output, 1), (second, capsys.readouterr().out, 2)):
+        tokens = result.record.end.tokens
+        assert tokens == pytest.approx(epochs * true_tokens, rel=0.01)  # The padding does not count.
+        assert f"{tokens:,} in all" in " ".join(output.split())
+        assert re.search(rf"step {4 * epochs}/.* {tokens:,} tokens", output)
+        *_, last = csv.DictReader((result.folder / "loss.csv").read_text().splitlines())
+        assert last["train/num_tokens"] == str(tokens)
+        assert f"about {tokens:,} |" in (result.folder / "README.md").read_text()
+
+
+def test_the_card_names_its_folder_and_its_data_but_no_path(sentinel: CommandLine, tmp_path: Path) -> None:
+    Path("private").mkdir()
+    data = [write_rows(Path("private/short.jsonl"), [{"text": "Short."}]), Path("private/long-*.jsonl")]
+    write_rows(Path("private/long-1.jsonl"), [{"text": f"Text number {number}."} for number in range(40)])
+    options: dict[str, Any] = {"data_weights": [1, 1], "validation": 0, "tokens": 128, "seq_len": 32, "save_steps": 1}
+    record = sentinel_market.tune("base", data, out="private/helpdesk", **options).record
+    sentinel("model", "merge", "private/helpdesk", "private/helpdesk-merged")
+
+    for folder, title in (("helpdesk",) * 2, ("helpdesk/checkpoint-1", "helpdesk"), ("helpdesk-merged",) * 2):
+        card = Path("private", folder, "README.md").read_text()
+        assert f"\n# {title}\n" in card
+        assert "| data | `short.jsonl`, `long-*.jsonl` |" in card
+        assert "smaller than its share" in card
+        assert "private" not in card
+        assert tmp_path.name not in card
+    source = replace(record.source, data=("owner/dataset", "~/private/rows.jsonl"))
+    assert "| data | `owner/dataset`, `rows.jsonl` |" in model_card(record.model_copy(update={"source": source}))
 
 
 def test_a_damaged_default_folder_is_not_skipped_in_silence() -> None:
@@ -440,10 +488,12 @@ def test_a_damaged_default_folder_is_not_skipped_in_silence() -> None:
 def test_a_strangers_record_is_bounded_and_adds_no_markup_to_the_card() -> None:
     record = train(plan("model"), "model")
     hostile = "<img src=x>\n# Title"
-    source = replace(record.source, adapter=hostile)
-    card = model_card(record.model_copy(update={"source": source, "provenance": {hostile: hostile}}))
-    assert " <img" not in card
-    assert "\n# Title" not in card
+    source = replace(record.source, adapter=hostile, data="`|" + hostile.replace("<", ""))
+    warnings = [f"{number} {hostile} ![](x)" + "a" * 10**4 for number in range(500)]
+    changes = {"source": source, "provenance": {hostile: hostile}, "folder_name": hostile, "warnings": warnings}
+    card = model_card(record.model_copy(update=changes))
+    assert not any(markup in card for markup in (" <img", "\n# Title", "![", "`|"))
+    assert len(card) < 60_000
 
     os.truncate("model/run.json", 2**30 + 1)
     with pytest.raises(ConfigError, match="too large"):
@@ -509,7 +559,7 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
     shutil.copytree("stopped", "resumed")
     again = plan("resumed", **options)
     assert again.warnings
-    assert train(again, "resumed").files == whole.files
+    assert without_card(train(again, "resumed")) == without_card(whole)
     continuation = tune.plan_continuation(tune.read_checkpoint("stopped", load_settings(), best=False), {})
     assert train(continuation, "continued").end == whole.end
 
@@ -556,7 +606,7 @@ def test_one_replica_with_muon_learns_resumes_and_continues(capsys: pytest.Captu
     shutil.copytree("stopped", "resumed")
     again = plan("resumed", **options)
     assert "resumes after step 2" in again.warnings[-1]
-    assert train(again, "resumed").files == whole.files
+    assert without_card(train(again, "resumed")) == without_card(whole)
     assert sentinel_market.resume("stopped", out="continued").record.end == whole.end
 
 
@@ -609,7 +659,7 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
         train_step(run)
 
     losses = iter([5.0, 2.0])
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(next(losses), None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: ValidationMetrics(next(losses)))
     monkeypatch.setattr(loop.LocalRun, "_train_step", diverge_in_step_4)
     Path("job.toml").write_text("eval_steps = 2")
     assert "step 4" in sentinel(*TUNE, "--config", "job.toml", "--out", "model", code=DivergedError.exit_code).output

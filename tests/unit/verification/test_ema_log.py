@@ -11,7 +11,6 @@ from torch import Tensor
 
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
-from sentinel_market.engine.values.completions import Completions
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, encode_ema_value
 from sentinel_market.verification.ema_check import WARMUP_VALUES, EmaFlag, EmaResult, run_ema_check, update_baselines
@@ -109,13 +108,11 @@ def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float, 
     tensor = scale * activation
     output = MicrobatchOutput(activation=tensor, losses=tensor.abs().flatten(), input_gradient=tensor)
     gradient = quantize_gradient(scale * ACTIVATION.flatten(), 32)
-    zeros = torch.zeros((2, 1), dtype=torch.int32)
-    completions = Completions(zeros, zeros.float(), zeros[:, :1].float())
-    sampled = Update((output,), None, completions)
-    log, _ = log_steps([[sampled, Update((output,), gradient), sampled]] * 2)
+    neighbour = Update((output,), None)
+    log, _ = log_steps([[neighbour, Update((output,), gradient), neighbour]] * 2)
 
     for kind in metric.kinds:
-        stream = TensorStream(0 if kind in ("rewards", "lengths") else 1, kind)
+        stream = TensorStream(1, kind)
         if name == "coherence" and activation is not ACTIVATION:  # It needs two tokens.
             assert (stream, name) not in log[1]
             continue

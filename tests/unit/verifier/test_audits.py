@@ -384,12 +384,12 @@ def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
     assert job.dropped == {THIRD}
 
 
-@pytest.mark.parametrize("field", ["previous", "blob", "loss", "metrics", "weights", "batch", "compute_class"])
+@pytest.mark.parametrize("field", ["previous", "blob", "loss", "weights", "batch", "compute_class"])
 def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, field: str) -> None:
     job = start_job()
     job.train(2)
     job.storage.blobs[digest_blob(b"junk")] = b"junk"
-    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
+    value = {"blob": digest_blob(b"junk"), "loss": 1}.get(field, "ab" * 32)
 
     def change(message: UpdateMessage) -> UpdateMessage:
         is_digest = hasattr(message.claim, field)
@@ -562,18 +562,6 @@ def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: St
     job.train(lies=SMALL_LIE)
 
     assert job.dropped == {FIRST}
-    assert job.reported == []
-
-
-def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = start_job()
-    monkeypatch.setattr("verifier.steps.qualifying.can_qualify", lambda _: False)
-    job.train()
-    job.train(lies=SMALL_LIE)
-
-    assert causes(job) == [(FIRST, 1, Trigger.QUALIFYING_STEP)]
     assert job.reported == []
 
 

@@ -5,24 +5,19 @@ from __future__ import annotations
 import logging
 import re
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from sentinel_market.cli.case import format_cases
-from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.market import pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
-from sentinel_market.train.rewards.decoding import read_completion
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.cases import Case, collect_cases, derive_replay_key
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence
-from testbed.models import pairs
-from testbed.prompts import DIGITS_SAMPLING, digits_corpus
 from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
 from tests.unit.verifier.test_judging import (
     SEND_SECONDS,
@@ -90,33 +85,6 @@ def test_false_local_steps_are_slashed(start_job: StartJob) -> None:
     job = start_job(audit="all", replicas=2, local_steps=2, rounds=replace(ROUNDS, seconds=5))
     job.train_round(lies={FIRST: SMALL_LIE[0]})
     assert_only_a_replay_slashes(job)
-
-
-@pytest.mark.slow
-def test_a_false_dpo_step_is_slashed(lora: ModelSection, tmp_path: Path) -> None:
-    job = ScriptedJob(replace(lora, seq_len=24), tmp_path, audit="all", corpus=pairs(), objective="dpo").start()
-    job.train()
-    job.train(lies=SMALL_LIE)
-    assert_only_a_replay_slashes(job)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_gradient", [True, False])
-def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.MonkeyPatch, has_gradient: bool) -> None:
-    job = start_job(
-        audit="all", corpus=digits_corpus(), objective="grpo", sampling=DIGITS_SAMPLING, batch_size=8, microbatch_size=8
-    )
-    job.train()
-    if not has_gradient:  # Equal rewards give zero advantages.
-        monkeypatch.setattr("sentinel_market.train.rewards.responder.read_completion", read_as_eight)
-    job.train(lies={0: ("probabilities", scale(0.99))})
-
-    assert read_false_step(job).update.gradient.is_zero() != has_gradient
-    assert_only_a_replay_slashes(job)
-
-
-def read_as_eight(decode: Any, prompt: Any, _completion: Any, sampling: Any) -> Any:
-    return read_completion(decode, prompt, [8], sampling)
 
 
 @pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, FALSE_ACTIVATION)], ids=["gradient", "activation"])

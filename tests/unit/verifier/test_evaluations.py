@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -11,17 +10,15 @@ import pytest
 import torch
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
-from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.protocol.messages import UpdateMessage, ValidationLossMessage, VoteMessage, to_micronats
-from sentinel_market.train.output.curve import read_curves
+from sentinel_market.protocol.messages import ValidationLossMessage, VoteMessage, to_micronats
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
 from testbed.in_memory import CONTACT_SECONDS, JOB
-from testbed.models import chats, pairs
+from testbed.models import chats
 from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob
 
 
@@ -123,7 +120,7 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
     losses = iter([0.5, 2.0, 3.0])
     monkeypatch.setattr(
         "verifier.checkpoints.evaluation.summarize_measurements",
-        lambda *_: ValidationMetrics(loss=next(losses), accuracy=None),
+        lambda *_: ValidationMetrics(loss=next(losses)),
     )
     job = start_job(steps=5, eval_sequences=2, eval_steps=3)
     job.train(3)
@@ -132,23 +129,6 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
 
     found = [(message.steps, message.loss) for message in job.messages(ValidationLossMessage)]
     assert found == [(0, 500_000), (3, 2_000_000), (5, 3_000_000)]
-    assert job.uploaded_steps == {3, 5}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("rewards", [(1e30, -2.0, -3.0), (-1e30, -2.0, None)])
-def test_the_best_checkpoint_has_the_highest_reward_of_any_sign_and_size(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, rewards: tuple[float | None, ...]
-) -> None:
-    results = [ValidationMetrics(reward=reward) for reward in rewards]
-    monkeypatch.setattr("verifier.checkpoints.evaluation.summarize_measurements", Mock(side_effect=results))
-    job = start_job(steps=5, eval_sequences=2, eval_steps=3)
-    job.train(3)
-    job.train(2)
-
-    first, *points = (message.to_point() for message in job.messages(ValidationLossMessage))
-    assert abs(first.merit) > 9e9
-    assert [point.reward for point in points] == list(rewards[1:])
     assert job.uploaded_steps == {3, 5}
 
 
@@ -203,21 +183,3 @@ def test_a_broken_device_does_not_count_against_the_evaluations_of_a_job(
     job.restart_verifier()
     job.settle()
     assert list_evaluated_steps(job) == [0]
-
-
-@pytest.mark.slow
-def test_a_dpo_job_has_the_curves_of_its_rewards(lora: ModelSection, tmp_path: Path) -> None:
-    model = replace(lora, seq_len=24)
-    job = ScriptedJob(model, tmp_path, audit="all", corpus=pairs(), objective="dpo", steps=3, eval_sequences=3).start()
-    job.train(3)
-    job.wait(8)
-    assert job.paid_steps() == 3
-
-    metrics = {step: message.read_metrics() for step, message in enumerate(job.messages(UpdateMessage))}
-    points = [message.to_point() for message in job.messages(ValidationLossMessage)]
-    curves = read_curves(job.spec, metrics, points)
-    weights = [state.weights for state in job.rebuild()]
-    local = evaluate(job.build_stages(), weights, validation_batch(job.spec, pairs()), config=training_config(job.spec))
-    assert curves["eval/rewards/chosen", 3] == pytest.approx(local.chosen_reward, abs=1e-6)
-    assert curves["eval/rewards/rejected", 3] == pytest.approx(local.rejected_reward, abs=1e-6)
-    assert curves["train/rewards/chosen", 3] != curves["train/rewards/rejected", 3]

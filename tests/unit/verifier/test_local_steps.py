@@ -9,7 +9,6 @@ import pytest
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import compute_update
-from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.claims import digest_update
 from testbed.honest import train_on_records
 from testbed.scripted_job import FIRST, ROUNDS, StartJob
@@ -69,10 +68,3 @@ def test_an_update_with_a_wrong_number_of_steps_is_malformed(
     assert job.records[-1].faulty == (FIRST,)
     assert reason in job.last_vote.drops[0].details
     assert job.paid_steps() == 0
-
-
-def test_dpo_has_no_local_steps(start_job: StartJob) -> None:
-    spec = start_job(replicas=2, local_steps=2).spec
-
-    with pytest.raises(SpecError, match="local_steps is 2; that needs the objective sft, and not dpo"):
-        replace(spec, training=replace(spec.training, objective="dpo")).checked()

@@ -23,7 +23,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from testbed.corpus import small_llama
 from testbed.in_memory import JOB
-from testbed.models import chats, make_job_spec, pairs, with_corpus
+from testbed.models import chats, make_job_spec, with_corpus
 from testbed.scripted_job import StartJob
 from testbed.small_job import make_terms
 from tests.unit.protocol.test_successor import make_first, make_record
@@ -87,15 +87,14 @@ def test_a_start_with_dead_or_equal_neurons_is_refused(monkeypatch: pytest.Monke
         pools.check_start(Mock(submitter=""), spec, JobPolicy(), verifier)
 
 
-@pytest.mark.parametrize("objective", ["sft", "dpo"])
-def test_new_and_trained_adapters_pass_and_dead_ones_do_not(lora: ModelSection, objective: str) -> None:
-    model = StageModel(replace(lora, seq_len=24))
-    spec = make_job_spec(model.section, objective=objective)
+def test_new_and_trained_adapters_pass_and_dead_ones_do_not(lora: ModelSection) -> None:
+    model = StageModel(lora)
+    spec = make_job_spec(model.section)
 
     for weights in (model.initial_weights(0), 0.1 * torch.randn(model.size)):
-        pools.require_distinct_rows(spec, [model], [weights], pairs().train)
+        pools.require_distinct_rows(spec, [model], [weights], chats().train)
     with pytest.raises(ConfigError, match="only 0 of"):
-        pools.require_distinct_rows(spec, [model], [torch.zeros(model.size)], pairs().train)
+        pools.require_distinct_rows(spec, [model], [torch.zeros(model.size)], chats().train)
 
 
 @pytest.mark.soak

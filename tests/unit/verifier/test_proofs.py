@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 import torch
 
+from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.protocol.messages import AuditMessage
 from testbed.in_memory import JOB
-from testbed.prompts import DIGITS_SAMPLING, digits_corpus
-from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, LocalStage, ScriptedJob, StartJob
 from tests.unit.verifier.test_audits import choose_round_audit
 
 SWARM: dict[str, Any] = {"replicas": 2, "local_steps": 2}
@@ -62,17 +63,34 @@ def test_a_vote_is_covered_by_a_proof_before_it(start_job: StartJob) -> None:
     assert kinds[-2:] == ["audit", "vote"]
 
 
+def zero_gradients(monkeypatch: pytest.MonkeyPatch, batches: list[Batch]) -> None:
+    """Give these batches a gradient of zeros, at the worker and in each replay."""
+    run_microbatches, accumulated_gradient = LocalStage.run_microbatches, LocalStage.accumulated_gradient
+    flat_tokens = [batch.microbatches[0].tokens for batch in batches]
+    is_flat = {}
+
+    def run(stage: LocalStage, microbatches: list[Microbatch], *args: object) -> object:
+        is_flat[stage] = any(torch.equal(microbatches[0].tokens, tokens) for tokens in flat_tokens)
+        return run_microbatches(stage, microbatches, *args)
+
+    def read_gradient(stage: LocalStage) -> torch.Tensor:
+        gradient = accumulated_gradient(stage)
+        return torch.zeros_like(gradient) if is_flat[stage] else gradient
+
+    monkeypatch.setattr(LocalStage, "run_microbatches", run)
+    monkeypatch.setattr(LocalStage, "accumulated_gradient", read_gradient)
+
+
 @pytest.mark.parametrize(("gradients", "owed"), [((0, 0, 0, 0), 0), ((0, 1, 0, 0), 1)])
 def test_a_step_with_a_gradient_is_proven_if_the_last_audit_takes_one_without(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, gradients: tuple[int, ...], owed: int
 ) -> None:
-    sampling = replace(DIGITS_SAMPLING, max_tokens=2)
-    job = start_job(corpus=digits_corpus(), objective="grpo", sampling=sampling, batch_size=4, microbatch_size=4)
+    job = start_job()
     choose_round_audit(monkeypatch, 4)
-    monkeypatch.setattr("verifier.steps.checker.is_signed_by", lambda *_: True)
-    for has_gradient in (1, 1, 1, 1, *gradients):
-        scores = has_gradient * torch.eye(4, 2)
-        job.train(lies={0: ("scores", lambda true, scores=scores: scores.to(true.dtype))})
+    flat_cursors = [4 + index for index, has_gradient in enumerate(gradients) if not has_gradient]
+    zero_gradients(monkeypatch, [train_batch(job.spec, job.corpus, 0, cursor) for cursor in flat_cursors])
+    for _ in range(8):
+        job.train()
 
     assert job.paid_steps() == 8
     assert_all_proven(job, owed=1 + owed)

@@ -196,7 +196,7 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
     with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
         table.refresh(job.chain.confirmed_block())
         entry = table._entries[JOB]
-        entry.can_resume = job.verifiers[0].loop.make_resume_check()
+        entry.missing_shard = job.verifiers[0].loop.missing_shard
         table.refresh(job.chain.confirmed_block())
         assert not entry.needs_model
 

@@ -29,7 +29,7 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.utils.errors import MalformedError
 from testbed.honest import train_on_records
-from testbed.models import load_test_model, pairs, write_model
+from testbed.models import load_test_model, write_model
 from testbed.scripted_job import ROUNDS, ScriptedJob
 
 NUM_PARTS, JOBS_PER_PART = 10, 30
@@ -64,13 +64,13 @@ MAGNITUDES = [0.0, 1e-44, 1e-38, 1e-25, 1e-10, 1.0, 1e4, 1e10, 1e19, 1e30, 3e38]
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory: pytest.TempPathFactory) -> list[ModelSection]:
-    """Adapters and whole models, with tied and with separate embeddings. The first also fits preference pairs."""
+    """Adapters and whole models, with tied and with separate embeddings."""
     tied, untied = (
         write_model(tmp_path_factory.mktemp("model"), family, changes={"num_hidden_layers": 2})
         for family in ("llama-3.2", "qwen2.5")
     )
     whole = [load_test_model(folder, method="full") for folder in (tied, untied)]
-    return [load_test_model(tied, seq_len=24), load_test_model(untied), *whole]
+    return [load_test_model(tied), load_test_model(untied), *whole]
 
 
 def disturb(random: Random, layout: StageLayout, vector: Tensor) -> None:
@@ -99,12 +99,9 @@ def make_start(random: Random, layout: StageLayout) -> Checkpoint:
 def post_unusual_job(random: Random, models: list[ModelSection], directory: Path) -> ScriptedJob:
     settings = random.choice(SHAPES) | {name: random.choice(values) for name, values in SETTINGS.items()}
     stages, local_steps = settings.get("stages", 1), settings.get("local_steps", 1)
-    model = random.choice(models[1:])
+    model = random.choice(models)
     if stages > 1:
         settings["activation_bits"] = random.choice([None, 8, 4])
-    elif local_steps == 1 and random.random() < 0.3:
-        model = models[0]
-        settings |= {"objective": "dpo", "beta": random.choice([0.001, 10.0]), "corpus": pairs()}
     if local_steps > 1 and random.random() < 0.25:
         settings["bits"] = 1
     layouts = [StageLayout(model, stage, stages, get_parameter_specs(model, stage, stages)) for stage in range(stages)]

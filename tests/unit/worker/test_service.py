@@ -29,7 +29,6 @@ from sentinel_market.utils.errors import (
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, ManualClock, MemoryChain
 from testbed.machines import MACHINES
 from testbed.models import cpu_class, make_job_spec
-from testbed.prompts import DIGITS_SAMPLING
 from testbed.scripted_job import (
     FIRST,
     PRICE,
@@ -270,11 +269,9 @@ class ReturningWorker:
     Attributes:
         step_seconds: The time that its next steps take.
         reason: Its reason for leaving a slot, if it has one.
-        steps: The scored and the unscored steps of each lease.
     """
 
     def __init__(self, job: ScriptedJob, participant: Participant, **policy: Any) -> None:
-        self.steps = 0, 0
         self.step_seconds = 0.0
         self.reason: Exception | None = None
         self.worker = worker = make_worker(participant, **{"machine": None} | policy)
@@ -289,7 +286,6 @@ class ReturningWorker:
 
     def _leave(self, lease_manager: LeaseManager, _presence: object) -> str:
         lease_manager.reason = self.reason
-        lease_manager.num_steps, lease_manager.num_unscored = self.steps
         lease_manager.try_to_leave()
         return ""
 
@@ -297,16 +293,6 @@ class ReturningWorker:
         self._job.clock.advance(seconds)
         offer(self._job)
         return self.worker.serve_best_job()
-
-
-@pytest.mark.parametrize("num_scored", [0, 1])
-def test_a_submitter_that_never_scores_gets_few_samples_for_free(post_job: StartJob, num_scored: int) -> None:
-    job = post_job()
-    returning = ReturningWorker(job, job.add_participant())
-    returning.steps = num_scored, 1
-    claims = [returning.claims_after(40_000) for _ in range(MAX_LOSSES + 2)]
-
-    assert claims == [True] * MAX_LOSSES + [num_scored > 0] * 2
 
 
 def drop_as_laggard(job: ScriptedJob) -> ReturningWorker:
@@ -396,13 +382,8 @@ def test_a_step_is_timed_for_its_own_rows(post_job: StartJob, microbatch_size: i
     require_timely_step(stage, job.spec, job.clock)
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [{"stages": 2}, {"objective": "dpo"}, {"objective": "grpo", "sampling": DIGITS_SAMPLING}],
-    ids=["pipeline", "dpo", "grpo"],
-)
-def test_each_kind_of_stage_can_time_a_whole_step(lora: ModelSection, settings: Any) -> None:
-    spec = make_job_spec(lora, batch_size=16, microbatch_size=8, **settings)
+def test_each_kind_of_stage_can_time_a_whole_step(lora: ModelSection) -> None:
+    spec = make_job_spec(lora, batch_size=16, microbatch_size=8, stages=2)
     for index in range(spec.parallelism.stages):
         stage = LocalStage(spec, index)
         require_timely_step(stage, spec, ManualClock())

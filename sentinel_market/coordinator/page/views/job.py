@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Literal
 
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
@@ -22,7 +21,6 @@ from sentinel_market.coordinator.page.views.rounds import (
     measure_throughput,
 )
 from sentinel_market.coordinator.services.audits import JobAudits
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
@@ -32,6 +30,7 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.verdict import Verdict
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditTally
 
 
@@ -119,9 +118,9 @@ class JobDetailView:
         grid: The slots, with a row for each replica and a column for each stage.
         slot_times: By slot, the milliseconds that its newest worker says it has computed, and the rest of the time
             for which it has held the slot. A worker without an update is left out.
-        metric: The metric of both curves: the loss in nats, or in GRPO the mean reward.
-        training_curve: Pairs of a step and a value, like `validation_curve`. A swarm has the mean of the updates
-            that each round has merged.
+        training_curve: Pairs of a step and a loss in nats, like `validation_curve`. A swarm has the mean of the
+            updates that each round has merged.
+        validation_coverage: The sequences on which each validation loss is measured. See `describe_coverage`.
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
         audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
@@ -155,9 +154,9 @@ class JobDetailView:
     terms: list[tuple[str, str]]
     grid: list[list[SlotView]]
     slot_times: dict[int, tuple[int, int]]
-    metric: Literal["loss", "reward"]
     training_curve: list[tuple[int, float]]
     validation_curve: list[tuple[int, float]]
+    validation_coverage: str
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
     audits: list[tuple[int, bool]]
@@ -178,7 +177,7 @@ class FeedProgress:
     Attributes:
         cursors: The cursor of each worker's newest step, by the worker's key. It is empty in a swarm.
         audits: None if the job's audits are not counted.
-        training_curve: Pairs of a step and the `metric`.
+        training_curve: Pairs of a step and a loss.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
     """
@@ -190,7 +189,6 @@ class FeedProgress:
     late_pay: str
     cursors: Mapping[str, int]
     slot_times: dict[int, tuple[int, int]]
-    metric: Literal["loss", "reward"]
     training_curve: Sequence[tuple[int, float]]
     validation_curve: Sequence[tuple[int, float]]
     accusations: Sequence[Accusation]
@@ -273,9 +271,9 @@ def build_job_view(
         terms=list_terms(job.terms),
         grid=_build_grid(job, progress),
         slot_times=progress.slot_times,
-        metric=progress.metric,
         training_curve=list(progress.training_curve),
         validation_curve=list(progress.validation_curve),
+        validation_coverage=describe_coverage(spec),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
         audits=audits,
@@ -310,6 +308,13 @@ def _get_state(job: Job, wait: Wait, verdict: Verdict) -> str:
     return "waiting" if wait.text else "training"
 
 
+def describe_coverage(spec: JobSpec | None) -> str:
+    """Return what a validation loss is measured on. The job file states a limit, and not the size of the set."""
+    if spec is None:
+        return "an unknown number of sequences"
+    return f"at most {format_count(spec.training.eval_sequences, 'sequence')}"
+
+
 def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     """Return a job's recipe, as pairs of a title and a value."""
     model = spec.model
@@ -317,7 +322,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     sampling = "A sample of each worker's held steps" if spec.round_kind.holds_pay else "Drawn at random in each stage"
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "All weights"),
-        ("Objective", OBJECTIVES[training.objective].title if model.is_pretrained else "Pretraining"),
+        ("Task", "Fine-tuning" if model.is_pretrained else "Pretraining"),
         ("Batch size", f"{training.batch_size:,}"),
         ("Sequence length", f"{model.seq_len:,} tokens"),
         ("Learning rate", f"{training.learning_rate:.3g}"),

@@ -22,6 +22,8 @@ class PlanView:
     Attributes:
         architecture: The family, the sizes and the number of parameters. Verifiers check them at the acceptance.
         model: The name of the pretrained base model, or "".
+        step_tokens: The mean number of tokens in a step, without padding.
+        validation_coverage: The sequences on which each validation loss is measured.
         min_replicas: The fewest replicas with which the job trains.
         settings: The recipe, as pairs of a title and a value.
     """
@@ -31,6 +33,7 @@ class PlanView:
     architecture: str
     steps: int
     step_tokens: int
+    validation_coverage: str
     stages: int
     replicas: int
     min_replicas: int

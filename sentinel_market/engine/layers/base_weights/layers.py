@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from types import MethodType
 from typing import Any, Final
@@ -37,8 +35,6 @@ _CENTER_SAMPLES: Final = 1024
 _HEAD_ROWS_ON_MAC: Final = 16_384
 _ROUNDINGS: Final = "_roundings"
 """In the portable class, this attribute of a layer maps each of its matrices to a `_Rounding`."""
-_CODES: Final = "_stored_codes"
-"""This attribute maps each matrix to its `_Rounding.codes`. It exists only within `store_codes`."""
 
 
 def decode_on_use(model: nn.Module) -> None:
@@ -56,23 +52,6 @@ def use_exact_products(model: Any) -> None:
     for layer in model.modules():
         if isinstance(layer, nn.Linear | Conv1D) or is_experts(layer):
             setattr(layer, _ROUNDINGS, defaultdict(partial(_Rounding, is_centered=layer is head)))
-
-
-@contextmanager
-def store_codes(model: nn.Module) -> Iterator[None]:
-    """Cache the rounded matrices of the portable class. The weights must not change in this block. No bit changes."""
-    with ExitStack() as restore:
-        for layer in model.modules():
-            setattr(layer, _CODES, defaultdict(dict))
-            restore.callback(delattr, layer, _CODES)
-            # This selects trained layers, such as adapters, because `forward` is replaced already in frozen ones.
-            # A layer with one input feature is left alone, because `products.matmul` does not round such a product.
-            if type(layer) is nn.Linear and "forward" not in vars(layer) and layer.in_features > 1:
-                weight = layer.weight.detach()
-                rounding = _Rounding(is_centered=False, codes={})
-                layer.forward = partial(_linear, weight=weight, scales=None, bias=layer.bias, rounding=rounding)  # type: ignore[method-assign]
-                restore.callback(delattr, layer, "forward")
-        yield
 
 
 def split_head(model: Any) -> None:
@@ -125,11 +104,7 @@ def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
 
 def _get_rounding(layer: Any, key: object) -> _Rounding | None:
     roundings: dict[object, _Rounding] | None = vars(layer).get(_ROUNDINGS)
-    if roundings is None:
-        return None
-    if _CODES in vars(layer):
-        return replace(roundings[key], codes=vars(layer)[_CODES][key])
-    return roundings[key]
+    return None if roundings is None else roundings[key]
 
 
 def _linear(
@@ -183,14 +158,12 @@ class _Rounding:
     Attributes:
         is_centered: Whether the backward pass subtracts the mean row from the matrix. A head needs that, because
             thousands of tiny probabilities round to zero, and all its rows share a large mean.
-        codes: The codes of the forward pass, if they are stored.
     """
 
     is_centered: bool
     forward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
     backward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
     center: Tensor | None = None
-    codes: dict[tuple[int, int], Tensor] | None = None
 
 
 class _ExactLinear(torch.autograd.Function):
@@ -210,7 +183,6 @@ class _ExactLinear(torch.autograd.Function):
                 None,
                 num_columns=len(weight),
                 known_scales=rounding.forward,
-                known_codes=rounding.codes,
                 chunk_size=_count_columns(width, inputs.device),
             )
             # Unlike `view`, `_unsafe_view` lets the caller modify the output of a custom function in place.

@@ -152,16 +152,13 @@ def as_row(value: Any) -> Row:
     return {"text": value}
 
 
-class ArrowRow(dict[str, Any]):
-    """A row from Arrow without the nulls inside its cells. `stored` keeps the original for reward functions.
+def from_arrow(row: Row) -> Row:
+    """Return a row from Arrow without the nulls inside its cells.
 
     Arrow gives all objects of a column the same keys, and fills in null. A tool call would then be trained with the
     arguments of all other tools too.
     """
-
-    def __init__(self, stored: Row) -> None:
-        super().__init__({column: _without_nulls(cell) for column, cell in stored.items()})
-        self.stored = stored
+    return {column: _without_nulls(cell) for column, cell in row.items()}
 
 
 def _without_nulls(value: Any) -> Any:
@@ -351,6 +348,6 @@ def _arrow_rows(path: Path, file: BufferedReader | gzip.GzipFile) -> Iterator[Ro
         else:
             batches = pyarrow.ipc.open_stream(file)
         for batch in batches:
-            yield from map(ArrowRow, batch.to_pylist())
+            yield from map(from_arrow, batch.to_pylist())
     except (pyarrow.ArrowException, OSError, ValueError):
         raise ConfigError(f"{path} is not a complete {kind} file; copy or download it again") from None

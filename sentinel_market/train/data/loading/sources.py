@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, Type
 
 from sentinel_market.train.data.loading.files import (
     COMPRESSION_SUFFIX,
-    ArrowRow,
     Row,
     as_row,
+    from_arrow,
     get_format_suffix,
     is_table,
     read_rows,
@@ -377,7 +377,7 @@ def _table_rows(name: str, table: ArrowTable) -> Iterator[Row]:
 
     try:
         for batch in pyarrow.table(table).to_batches(max_chunksize=1024):
-            yield from map(ArrowRow, batch.to_pylist())
+            yield from map(from_arrow, batch.to_pylist())
     except (pyarrow.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise ConfigError(
             f"{name} cannot be read as a table ({short_reason(error)}); pass a list with a dict for each row, such as "
@@ -393,7 +393,7 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
         features = dataset.features or {}  # A stream may not know them.
         class_names = {column: kind.names for column, kind in features.items() if hasattr(kind, "int2str")}
         for stored in dataset:
-            row = ArrowRow(_as_json_types(stored))
+            row = from_arrow(_as_json_types(stored))
             # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
             for column in class_names.keys() & row.keys():
                 class_id = row[column]

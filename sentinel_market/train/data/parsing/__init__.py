@@ -2,5 +2,5 @@
 
 Start at `examples.RowReader`. `columns` detects the dataset format, and `map_hints` proposes a `--map` where that
 is ambiguous. `field_templates` builds the fields of `--prompt` and `--completion`. `messages` parses the messages of a
-chat, and `cells` parses single values. `reward_rows` keeps the cells that rewards read.
+chat, and `cells` parses single values.
 """

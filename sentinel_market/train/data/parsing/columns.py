@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
 
-from sentinel_market.engine.config.environment import Environment
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
@@ -38,9 +37,6 @@ Field = Literal[
     "text",
     "segments",
     "input_ids",
-    # `tokenization.pairs` turns each side of a preference pair into one of the above.
-    "chosen",
-    "rejected",
     # The companions add context, or change the loss mask.
     "system",
     "input",
@@ -75,9 +71,8 @@ _KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
 )
 """The main columns of each format. If a row matches several formats, the first wins."""
 
-CHAT_COLUMNS: Final = ("messages", "conversations")
-PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "problem")
-COMPLETION_COLUMNS: Final = ("completion", "output", "response")
+_PROMPT_COLUMNS: Final = ("prompt", "messages", "conversations", "instruction", "question", "problem")
+_COMPLETION_COLUMNS: Final = ("completion", "output", "response", "answer", "solution")
 CHOICE_COLUMN: Final = re.compile(r"[A-E]|(?i:op[a-e]|(option|choice|answer|ending|sol)[ _]?[a-e\d])")
 """This matches the columns of a multiple-choice question. The last character is the choice's label."""
 _CHOICE_LISTS: Final = ("choices", "options", "endings")
@@ -135,6 +130,10 @@ _COMPANIONS: Final[dict[Field, Layout]] = {
 _ALPACA_INPUTS: Final[Layout] = {"input": "input", "context": "input"}
 """Alpaca and Dolly define these as the second part of the prompt in `instruction`."""
 
+PAIRS_ADVICE: Final = "to train on the pairs, use TRL's DPOTrainer, see docs/trl.md"
+PROMPTS_ADVICE: Final = "to train on prompts without answers, use TRL's GRPOTrainer, see docs/trl.md"
+_MAIN_FIELDS: Final = ({"prompt", "completion"}, {"messages"}, {"text"}, {"segments"}, {"input_ids"})
+"""The main fields that can form one example."""
 _MAPPABLE_COMPANIONS: Final = ("system", "reasoning", "tools", "history", "label")
 _TAKE_SEVERAL_COLUMNS: Final = ("label", "ignore")
 
@@ -148,10 +147,6 @@ class ColumnMap:
         companions: The columns that the user has named for companions.
         ignored: The columns, and the reasoning or media in messages, that are not read.
         templates: The templates of the prompt and the completion. Each adds a column named after its flag to `main`.
-        pairs: Whether each row is a preference pair.
-        prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
-        has_code: Whether a Python function grades the prompts. It may read any column.
-        environment: The environment whose tools each prompt shows, if the run has one.
         text_columns: The result of `find_text_columns` for the file that is being read.
         is_optional: Whether a file without any column of `main` falls back to the usual names. A mixture sets it.
     """
@@ -160,38 +155,28 @@ class ColumnMap:
     companions: Layout = field(default_factory=dict)
     ignored: frozenset[str] = frozenset()
     templates: tuple[FieldTemplate, ...] = ()
-    pairs: bool = False
-    prompts: bool = False
-    has_code: bool = False
-    environment: Environment | None = None
     text_columns: Sequence[str] = ()
     is_optional: bool = False
 
-    @property
-    def has_reset(self) -> bool:
-        """Whether each row goes to an environment's `reset`, which may write the prompt and draw the task."""
-        return bool(self.environment and self.environment.factory)
-
     @classmethod
-    def parse(
-        cls, text: str, *, prompt: str = "", completion: str = "", pairs: bool = False, prompts: bool = False
-    ) -> ColumnMap:
+    def parse(cls, text: str, *, prompt: str = "", completion: str = "") -> ColumnMap:
         """Read a map such as `prompt=question,completion=answer,ignore=id+label`, and the templates that override it.
 
         Raises:
-            ConfigError: The map or a template is not valid, or it names the rejected answers of preference data.
+            ConfigError: The map or a template is not valid, or it names preference pairs or their rejected answers.
         """
-        forms = "chosen=COLUMN,rejected=COLUMN" if pairs else "completion=COLUMN or messages=COLUMN or text=COLUMN"
-        if prompts:
-            forms = "completion=COLUMN or messages=COLUMN"
         optional_keys = ", ".join(f"{name}=" for name in _MAPPABLE_COMPANIONS)
         usage = (
-            f"--map {text} is not valid; write prompt=COLUMN,{forms}, "
+            f"--map {text} is not valid; write prompt=COLUMN,completion=COLUMN or messages=COLUMN or text=COLUMN, "
             f"and add {optional_keys} or ignore= as needed; --prompt joins several columns"
         )
-        main, companions, ignored = _sort_columns(_parse_map_items(text, usage))
-        if pairs and completion:
-            raise ConfigError("preference pairs have no --completion; use --map chosen=COLUMN,rejected=COLUMN")
+        keywords = _parse_map_items(text, usage)
+        if {"chosen", "rejected"}.intersection(keywords.values()):
+            raise ConfigError(
+                f"--map {text} selects preference pairs; to train on the chosen answers, name their column with "
+                f"completion=, or with messages= if it has whole chats; {PAIRS_ADVICE}"
+            )
+        main, companions, ignored = _sort_columns(keywords)
         templates = []
         for name, template in (("prompt", prompt), ("completion", completion)):
             if template:
@@ -199,13 +184,12 @@ class ColumnMap:
                 main = {column: meaning for column, meaning in main.items() if meaning != name}
                 main[f"--{name}"] = cast(Field, name)
         fields = set(main.values())
-        if not pairs and fields & {"chosen", "rejected"}:
-            raise ConfigError(f"--map {text} selects preference pairs; add --objective dpo")
-        _require_compatible(fields, usage, pairs=pairs, prompts=prompts)
+        if not any(fields <= allowed for allowed in _MAIN_FIELDS):
+            raise ConfigError(usage)
         learned_columns = [column.lower() for column, meaning in main.items() if meaning != "prompt"]
-        if not pairs and any(column in REJECTED_COLUMNS for column in learned_columns):
+        if any(column in REJECTED_COLUMNS for column in learned_columns):
             raise ConfigError(f"--map {text} would train on the rejected answers; map the chosen ones instead")
-        return cls(main, companions, ignored, templates=tuple(templates), pairs=pairs, prompts=prompts)
+        return cls(main, companions, ignored, templates=tuple(templates))
 
     def select(self, row: Row) -> Row:
         """Return a row without its ignored columns. Each filled template replaces the columns that it reads.
@@ -220,10 +204,6 @@ class ColumnMap:
         only_in_templates = consumed - mapped_columns
         hidden = self.ignored | only_in_templates
         built: Row = {template.flag: template.fill(row) for template in self.templates}
-        prompts = (cell for column, cell in row.items() if column.lower() in ("prompt", *CHAT_COLUMNS))
-        if self.has_reset and all(map(is_empty, prompts)):
-            # As in TRL, a column such as `question` is then only an argument of `reset`.
-            built["prompt"] = [{"role": "user", "content": ""}]
         return {column: cell for column, cell in row.items() if column not in hidden} | built
 
     def get_layout(self, row: Row) -> Layout:
@@ -329,17 +309,6 @@ def flatten_openai_input(row: Row) -> Row:
     return row
 
 
-def _require_compatible(fields: set[Field], usage: str, *, pairs: bool, prompts: bool) -> None:
-    """Raise ConfigError with the text `usage`, unless these main fields can form one example."""
-    formats = [{"prompt", "completion"}, {"messages"}]
-    if pairs:
-        formats = [{"prompt", "chosen", "rejected"}]
-    elif not prompts:
-        formats += [{"text"}, {"segments"}, {"input_ids"}]
-    if not any(fields <= allowed for allowed in formats):
-        raise ConfigError(usage)
-
-
 def _parse_map_items(text: str, usage: str) -> dict[str, str]:
     """Return the keyword of each column that a `--map` names. `usage` is the error for a wrong syntax."""
     keywords: dict[str, str] = {}
@@ -381,11 +350,11 @@ def _with_other_half(main: Layout, row: Row) -> Layout:
     """Add the completion to a prompt, or the prompt to a completion, by its usual name. Return {} if that fails."""
     spelling = {name: column for name, column in by_lower_name(row).items() if column not in main}
     if "completion" in main.values():
-        for name in PROMPT_COLUMNS:
+        for name in _PROMPT_COLUMNS:
             if name in spelling:
                 return {spelling[name]: "prompt", **main}
         return {}
-    answers = [spelling[name] for name in (*COMPLETION_COLUMNS, "answer", "solution") if name in spelling]
+    answers = [spelling[name] for name in _COMPLETION_COLUMNS if name in spelling]
     return {**main, answers[0]: "completion"} if len(answers) == 1 else {}
 
 

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import compress
 from typing import Any, Final
 
 from sentinel_market.engine.corpus.sequences import IGNORED
-from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.errors import DropRowError, ExcludeRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
@@ -32,7 +31,7 @@ from sentinel_market.train.data.parsing.cells import (
     read_text,
 )
 from sentinel_market.train.data.parsing.columns import (
-    COMPLETION_COLUMNS,
+    PROMPTS_ADVICE,
     REJECTED_COLUMNS,
     VERDICT_COLUMNS,
     ColumnMap,
@@ -86,6 +85,29 @@ class TokenizedExample:
 Example = ChatExample | TextExample | TokenizedExample
 
 
+def read_prompt(raw_messages: list[Any]) -> ChatExample:
+    """Read the messages of a prompt for generation. A last message of the assistant is a prefill.
+
+    Raises:
+        DropRowError: The messages are faulty, or are no prompt.
+        RefuseDataError: A message asks for something that is not supported.
+    """
+    if not as_message_list(raw_messages):
+        raise DropRowError("it is no list of messages with a role and a content")
+    messages = _read_prompt_messages(MessageReader(frozenset()), raw_messages)
+    if all(message.role == "assistant" for message in messages):
+        raise DropRowError("the conversation has no prompt")
+    return ChatExample(tuple(link_tool_results(messages)))
+
+
+def _read_prompt_messages(reader: MessageReader, raw_messages: list[Any]) -> list[Message]:
+    messages = reader.read_messages(raw_messages)
+    # The reader leaves out an empty last question. The answer before it must not become a prefill.
+    if messages and messages[-1].role == "assistant" and last_role(raw_messages) == "user":
+        raise DropRowError("its last message has no content")
+    return _as_context(messages)
+
+
 class RowReader:
     """Parse one row according to its layout.
 
@@ -101,11 +123,6 @@ class RowReader:
         self.unused_columns = row.keys() - layout.keys()
         self.unused_keys = self._messages.unused_keys
         self.notes: set[str] = set()
-
-    @property
-    def used_columns(self) -> set[str]:
-        """The columns that were read."""
-        return self._row.keys() - self.unused_columns
 
     def read(self) -> Example:
         """Return the row's example.
@@ -123,48 +140,6 @@ class RowReader:
         if "text" in fields:
             return TextExample(((self._read_plain("text"), True),), may_quote=True)
         return self._read_chat()
-
-    def read_prompt(self) -> tuple[ChatExample, Message | None]:
-        """Return the prompt of a GRPO row, and the chat's final answer if it has one. Raises the errors of `read`.
-
-        In a `messages` column, a final assistant message is split off as the answer. In a `prompt` column, it stays
-        in the prompt as a prefill, which the model continues.
-        """
-        self._check_marks()
-        answer = None
-        if "prompt" in self._layout.values():
-            messages = self._read_prompt()
-        else:
-            messages = self._messages.read_messages(self._required_cell("messages"))
-            if messages and messages[-1].role == "assistant":
-                answer = messages.pop()
-        messages = as_context(self._with_system_and_history(messages))
-        if self._column_map.has_reset and all(message.role == "system" for message in messages):
-            self.notes.add("the user's message is only the text that reset returns; --prompt can add columns to it")
-            messages.append(Message("user", ""))
-        if all(message.role == "assistant" for message in messages):
-            raise DropRowError("the conversation has no prompt")
-        return self._make_chat(messages), answer
-
-    def read_references(self) -> tuple[str, ...]:
-        """Return the reference answers in a prompt's completion column, or () if they cannot be read as text.
-
-        A list holds alternative answers. But a list of objects, or a list in `COMPLETION_COLUMNS`, is one JSON answer.
-        """
-        column, cell = self._first_cell("completion")
-        with suppress(DropRowError, RefuseDataError):
-            if isinstance(cell, list | dict) and as_message_list(cell):
-                texts = [message.content for message in self._messages.read_messages(cell)[-1:]]
-            elif _is_text_parts(cell):
-                texts = [self._messages.read_content(cell)]
-            else:
-                are_alternatives = isinstance(cell, list) and not any(isinstance(item, dict) for item in cell)
-                if are_alternatives and column.lower() not in COMPLETION_COLUMNS:
-                    texts = [read_any_as_text(item) for item in cell]
-                else:
-                    texts = [read_any_as_text(cell)]
-            return tuple(text for text in texts if text)
-        return ()
 
     def read_split(self) -> Split | None:
         """Return the split that the row's own column `split` names."""
@@ -194,7 +169,8 @@ class RowReader:
     def _required_cell(self, name: Field) -> Any:
         cell = self._row[self._main_column(name)]
         if is_empty(cell):
-            raise DropRowError(f"the column {self._main_column(name)} is empty")
+            way_out = f"fill it in; {PROMPTS_ADVICE}" if name == "completion" else ""
+            raise DropRowError(f"the column {self._main_column(name)} is empty", way_out=way_out)
         return cell
 
     def _check_marks(self) -> None:
@@ -242,7 +218,11 @@ class RowReader:
             )
         flag_of_kept_rows = (LOSS_FLAGS | VERDICT_COLUMNS).get(column.lower(), True)
         if flag != flag_of_kept_rows:
-            raise DropRowError(f"the column {column} excludes it from training")
+            reason = f"the column {column} excludes it from training"
+            if column in self._column_map.companions:
+                raise ExcludeRowError(reason)
+            way_out = f"add --map label={column} if that is intended, or --map ignore={column} to train on every row"
+            raise DropRowError(reason, way_out=way_out)
 
     # ---- chats
 
@@ -253,7 +233,7 @@ class RowReader:
         messages = self._with_system_and_history(messages)
         answers = [index for index, message in enumerate(messages) if message.role == "assistant"]
         if not answers or answers[-1] == 0:
-            raise DropRowError("the conversation has no assistant turn")
+            raise DropRowError("the conversation has no assistant turn", way_out=f"add the answers; {PROMPTS_ADVICE}")
         messages[answers[-1]] = self._with_reasoning_column(messages[answers[-1]])
         if messages[0].learned:
             self.notes.add("the assistant speaks first, so that message is masked")
@@ -285,7 +265,7 @@ class RowReader:
         shared = self._count_shared_with_rejected(messages)
         if any(message.learned for message in messages[:shared]):
             self.notes.add("answers shared with the rejected conversation are masked")
-        return as_context(messages[:shared]) + messages[shared:]
+        return _as_context(messages[:shared]) + messages[shared:]
 
     def _count_shared_with_rejected(self, messages: list[Message]) -> int:
         """Return the length in messages of the prompt: the common prefix of the chosen and the rejected chat."""
@@ -315,15 +295,14 @@ class RowReader:
         if raw_answers:
             answers = self._read_answers(raw_answers)
             # In some preference data, the completion repeats the prompt.
-            if as_context(answers[: len(context)]) == context:
+            if _as_context(answers[: len(context)]) == context:
                 answers = answers[len(context) :]
         else:
             answers = [Message("assistant", self._read_completion(may_be_empty=not is_chat), learned=True)]
         has_prefill = context and context[-1].role == "assistant"
         if has_prefill and answers and answers[0].role == "assistant":
             raise DropRowError(
-                "its prompt ends with an assistant message, which only GRPO continues; move that text to the start of "
-                "the completion"
+                "its prompt ends with an assistant message; move that text to the start of the completion"
             )
         return context + answers
 
@@ -335,11 +314,7 @@ class RowReader:
         raw_messages = as_message_list(cell)
         if raw_messages:
             self.unused_columns.update(inputs)
-            messages = self._messages.read_messages(raw_messages)
-            # The reader leaves out an empty last question. The answer before it must not become a prefill.
-            if messages and messages[-1].role == "assistant" and last_role(raw_messages) == "user":
-                raise DropRowError("its last message has no content")
-            return as_context(messages)
+            return _read_prompt_messages(self._messages, raw_messages)
         has_only_input = inputs and is_empty(cell)
         if not has_only_input:
             texts.insert(0, self._read_plain("prompt"))
@@ -350,8 +325,7 @@ class RowReader:
         column = self._main_column("completion")
         cell = self._row[column]
         is_json = isinstance(cell, list | dict) and not _is_text_parts(cell)
-        needs_content = self._column_map.pairs or not may_be_empty
-        if not is_json or (needs_content and not cell):
+        if not is_json or not (cell or may_be_empty):
             return self._read_plain("completion")
         kind = "a list" if isinstance(cell, list) else "an object"
         self.notes.add(f"the column {column} contains {kind}, which is learned as JSON; --completion can select a part")
@@ -409,7 +383,7 @@ class RowReader:
         raw_messages = as_message_list(history)
         if raw_messages:
             self.notes.add(f"the messages of the column {column} are masked")
-            return as_context(self._messages.read_messages(raw_messages))
+            return _as_context(self._messages.read_messages(raw_messages))
         if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
             raise RefuseDataError(
                 f"has a column {column} that is not a list of [prompt, answer] pairs; convert it, or put it into "
@@ -420,7 +394,7 @@ class RowReader:
             turns.append({"role": "user", "content": prompt})
             turns.append({"role": "assistant", "content": answer})
         messages = self._messages.read_messages(turns)
-        return as_context(messages) if self._rejected_cell() is not None else messages
+        return _as_context(messages) if self._rejected_cell() is not None else messages
 
     def _with_reasoning_column(self, answer: Message) -> Message:
         """Add the row's reasoning column to the answer, unless the answer has reasoning. `_SWITCHES` are ignored."""
@@ -514,7 +488,7 @@ def _describes_tools(system: str, tools: tuple[dict[str, Any], ...]) -> bool:
     return all(re.search(rf"""["']name["']: *["']{name}["']""", system) for name in names)
 
 
-def as_context(messages: Sequence[Message]) -> list[Message]:
+def _as_context(messages: Sequence[Message]) -> list[Message]:
     """Return the messages masked from the loss."""
     return [replace(message, learned=False) for message in messages]
 

@@ -27,6 +27,8 @@ from sentinel_market.train.data.parsing.cells import (
 from sentinel_market.train.data.parsing.columns import (
     CHOSEN_COLUMNS,
     CONTEXT_COLUMNS,
+    PAIRS_ADVICE,
+    PROMPTS_ADVICE,
     REJECTED_COLUMNS,
     ColumnMap,
     Layout,
@@ -64,8 +66,8 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     rejected = _first_filled(row, REJECTED_COLUMNS)
     if chosen and rejected and not is_boolean(row[chosen]):
         return (
-            f"is preference data ({chosen} and {rejected}); to train on the pairs, add --objective dpo, and for SFT "
-            f"on the chosen answers, try {_preference_map(row, chosen)}"
+            f"is preference data ({chosen} and {rejected}); {PAIRS_ADVICE}; to train on the chosen answers, "
+            f"try {_preference_map(row, chosen)}"
         )
     main = next((column for column, meaning in layout.items() if meaning in ("text", "messages")), "")
     if not main or is_empty(row[main]):
@@ -96,22 +98,19 @@ def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsErr
         return ColumnsError(f"{name} has no rows; put your texts or examples in it")
     problem = "matches no known dataset format"
     proposal = _propose_map(row)
-    if column_map.pairs:
-        problem = "has no preference pairs, which --objective dpo needs"
-        proposal = f"--map prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
-    elif column_map.prompts:
-        problem = "has no prompt column"
-        proposal = f"--prompt '{{{_PLACEHOLDER}}}'"
-    elif list(column_map.main.values()) in (["prompt"], ["completion"]):
+    if list(column_map.main.values()) in (["prompt"], ["completion"]):
         other = "completion" if "prompt" in column_map.main.values() else "prompt"
         problem = f"has no clear {other} column"
         proposal = f"--{other} '{{{_PLACEHOLDER}}}'"
-    elif "prompt" in row and _PLACEHOLDER in proposal:
-        problem = "has no clear completion column, which only --objective grpo can do without"
+    has_only_prompts = proposal.endswith((f"completion={_PLACEHOLDER}", f"--completion '{{{_PLACEHOLDER}}}'"))
+    if has_only_prompts:
+        problem = "has no clear completion column"
     missing = [column for column in column_map.main if column not in row]
     if missing:
         problem = f"has no column {missing[0]}"
     advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
+    if has_only_prompts and not missing:
+        advice = f"{PROMPTS_ADVICE}; if it has answers, {advice}"
     return ColumnsError(f"{name} {problem} (it has: {list_columns(row)}); {advice} {proposal}")
 
 

@@ -81,6 +81,12 @@ class Message:
         """Whether it has neither text, nor reasoning, nor tool calls."""
         return not (self.content or self.reasoning or self.tool_calls)
 
+    @property
+    def has_reasoning(self) -> bool:
+        """Whether it has reasoning, on its own or in a `<think>` block of its text."""
+        inline_reasoning, _ = self.split_inline_reasoning()
+        return bool(self.reasoning or inline_reasoning.strip())
+
     def split_inline_reasoning(self) -> tuple[str, str]:
         """Split an answer's content into its `<think>` block and the text after it."""
         if self.role != "assistant":
@@ -257,11 +263,6 @@ def last_role(cell: Any) -> str:
     """Return the canonical role of a cell's last message, or ""."""
     roles = list_roles(cell)
     return roles[-1] if roles else ""
-
-
-def holds_tools(cell: Any) -> bool:
-    """Return whether a cell has the description of at least one tool."""
-    return any(map(_find_function, _as_list(cell)))
 
 
 def read_tools(cell: Any) -> tuple[dict[str, Any], ...]:

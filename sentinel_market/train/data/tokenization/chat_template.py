@@ -2,7 +2,8 @@
 
 `encoder.Encoder` needs to know where the answers are, because only they are *learned*: their tokens have a loss. Few
 templates mark the assistant's text. So an answer is found by rendering the chat twice, up to the answer and with it.
-The first text is exactly the prompt at inference, and the rest of the second is learned.
+The first text is exactly the prompt at inference, and the rest of the second is learned. Some templates write a think
+block only into the generation prompt. The answer is then adapted to continue that prompt.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.cells import common_prefix_length, leaves
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.tokenization.reasoning import find_open_thought
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE, reads_variable, without_lines
 from sentinel_market.utils.library_errors import short_reason
 
@@ -43,6 +45,12 @@ _PLACEHOLDER: Final = "\ue000"
 """A private-use Unicode character, which locates a message in the rendered text."""
 _BETTER_MODEL: Final = "use a model whose template keeps them, such as Qwen/Qwen3-0.6B, or add --chat-template FILE"
 _FOLD_SYSTEM: Final = "to put it into the first user message, add --chat-template fold-system"
+_NO_START: Final = (
+    "has an answer whose start cannot be found in the text of the model's chat template; pass another with "
+    '--chat-template FILE, or format the rows yourself as "segments"'
+)
+_THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
+"""The arguments with which templates turn thinking on. The second is DeepSeek's."""
 _EMPTY_REASONING: Final = re.compile(r"\s*(<think>)?\s*</think>")
 _HEADER_CHARACTERS: Final = 7
 """The number of characters at the end of a prompt that identify the header of an answer, such as `[/INST]`."""
@@ -117,15 +125,16 @@ class ChatTemplate:
 
         Raises:
             DropRowError: The template refuses the chat.
-            RefuseDataError: The template leaves out a part of the chat, or refuses its tools.
+            RefuseDataError: The template leaves out a part of the chat, refuses its tools, or ends the thought in the
+                prompt of an answer that has reasoning.
         """
         texts: list[RenderedChat] = []
         for index, answer in enumerate(chat.messages):
             if not answer.learned:
                 continue
             earlier = replace(chat, messages=chat.messages[:index])
-            inference_prompt = self._render(earlier, add_generation_prompt=True)
-            prompt, completion = self._split_at_answer(earlier, inference_prompt, answer)
+            prompt = self._render(earlier, add_generation_prompt=True)
+            completion = self._render_completion(earlier, prompt, answer)
             _require_prompt_kept(earlier, prompt)
             # If the first prompt is the same without the tools, the template ignores them.
             must_show_tools = chat.tools and not texts
@@ -138,14 +147,7 @@ class ChatTemplate:
             current = texts[-1]
             current.text = prompt + self.with_one_end_token(completion.rstrip(), self.end_of_answer)
             current.answers.append(range(len(prompt), len(current.text)))
-            earlier_reasoning = [turn.reasoning or turn.split_inline_reasoning()[0] for turn in earlier.messages]
-            notes = current.notes
-            if not _contains_all(prompt, earlier_reasoning):
-                notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
-            if _EMPTY_REASONING.match(completion):
-                notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
-            if prompt != inference_prompt:  # For example, the answer reasons while thinking is off.
-                notes.add("an answer lacks the end of the generation prompt; check its reasoning and enable_thinking")
+            current.notes |= self._describe_reasoning(earlier, answer, prompt=prompt, completion=completion)
         return texts
 
     def with_one_end_token(self, text: str, end_token: str) -> str:
@@ -158,30 +160,60 @@ class ChatTemplate:
         source = self._source(chat) if chat.template_kwargs else ""
         return {name for name in chat.template_kwargs if not reads_variable(source, str(name))}
 
-    def _split_at_answer(self, earlier: ChatExample, prompt: str, answer: Message) -> tuple[str, str]:
-        """Return the prompt of an answer, and the answer as the template writes it."""
+    def _render_completion(self, earlier: ChatExample, prompt: str, answer: Message) -> str:
+        """Return the text with which the model must continue `prompt`, the prompt at inference, to give this answer."""
         answered = self._render(_followed_by(earlier, answer), add_generation_prompt=False)
         if answered.startswith(prompt):
-            return prompt, answered[len(prompt) :]
-        if answered.startswith(self._render(earlier, add_generation_prompt=False).rstrip()):
-            # The prompt ends with something that this answer lacks, such as "<think>".
-            start = common_prefix_length(prompt, answered)
-            return answered[:start], answered[start:]
-        # The template writes the earlier turns differently once an answer follows. So render a dummy answer too: the
-        # real answer starts after the last header in the common prefix of the two texts.
-        with_dummy = self._render(
-            _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
-        )
-        header = prompt.rstrip()[-_HEADER_CHARACTERS:]
-        common_prefix = answered[: common_prefix_length(answered, with_dummy)]
-        before, has_header, after_header = common_prefix.rpartition(header)
-        if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
-            raise RefuseDataError(
-                "has an answer whose start cannot be found in the text of the model's chat template; pass another "
-                'with --chat-template FILE, or format the rows yourself as "segments"'
-            )
-        white_space = prompt[len(prompt.rstrip()) :]
-        return prompt, answered[len(before + header) :].removeprefix(white_space)
+            return answered[len(prompt) :]
+        history = self._render(earlier, add_generation_prompt=False).rstrip()
+        dummy = Message("assistant", _PLACEHOLDER)
+        with_dummy = self._render(_followed_by(earlier, dummy), add_generation_prompt=False)
+        if not answered.startswith(history):
+            return _find_rewritten_answer(prompt, answered, with_dummy)
+
+        # The generation prompt ends with something that the answer's turn lacks, such as an open or an empty thought.
+        turn = answered[len(history) :]
+        header = with_dummy[len(history) :].partition(_PLACEHOLDER)[0]
+        thought_start, thought_end = find_open_thought(prompt)
+        if thought_start and thought_end in turn:
+            # The turn's own thought begins after its opening marker, or else after the header.
+            before_end, _, after_end = turn.partition(thought_end)
+            _, has_start, reasoning = before_end.partition(thought_start)
+            if not has_start:
+                reasoning = before_end[common_prefix_length(header, before_end) :]
+            return reasoning.lstrip() + thought_end + after_end
+        if answer.has_reasoning and not thought_start:
+            _require_answer_kept(answer, turn)
+            advice = _advise_on_thinking(self._find_disabled_switch(earlier, prompt), answer)
+            raise RefuseDataError(f"has reasoning steps, but its prompt turns thinking off; {advice}")
+        if not turn.startswith(header):
+            raise RefuseDataError(_NO_START)
+        return thought_end + turn.removeprefix(header)
+
+    def _describe_reasoning(self, earlier: ChatExample, answer: Message, *, prompt: str, completion: str) -> set[str]:
+        """Return the notes on what the template does to the reasoning of an answer and of the earlier answers."""
+        notes = set()
+        earlier_reasoning = [turn.reasoning or turn.split_inline_reasoning()[0] for turn in earlier.messages]
+        if not _contains_all(prompt, earlier_reasoning):
+            notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
+        if _EMPTY_REASONING.match(completion):
+            notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
+        _, thought_end = find_open_thought(prompt)
+        if thought_end not in completion:
+            notes.add("the chat template leaves an answer inside the open think block; turn thinking off")
+        switch = self._find_disabled_switch(earlier, prompt) if answer.has_reasoning else ""
+        if switch:
+            notes.add(f"an answer has reasoning although thinking is off; {_advise_on_thinking(switch, answer)}")
+        return notes
+
+    def _find_disabled_switch(self, earlier: ChatExample, prompt: str) -> str:
+        """Return the template's argument that would turn thinking on in this prompt, or "" if there is none."""
+        source = self._source(earlier)
+        for name in _THINKING_SWITCHES:
+            if reads_variable(source, name):
+                thinking = replace(earlier, template_kwargs=earlier.template_kwargs | {name: True})
+                return name if self._render(thinking, add_generation_prompt=True) != prompt else ""
+        return ""
 
     def _source(self, chat: ChatExample) -> str:
         if not self._tokenizer.chat_template:
@@ -234,6 +266,28 @@ def strip_end_tokens(text: str, end_tokens: set[str]) -> tuple[str, str]:
             return text, first
         text = stripped.removesuffix(token)
         first = token
+
+
+def _find_rewritten_answer(prompt: str, answered: str, with_dummy: str) -> str:
+    """Return the answer's text for a template that writes the earlier turns differently once an answer follows.
+
+    The answer starts after the last header in the common prefix of the chat and the same chat with a dummy answer.
+    """
+    header = prompt.rstrip()[-_HEADER_CHARACTERS:]
+    common_prefix = answered[: common_prefix_length(answered, with_dummy)]
+    before, has_header, after_header = common_prefix.rpartition(header)
+    if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
+        raise RefuseDataError(_NO_START)
+    white_space = prompt[len(prompt.rstrip()) :]
+    return answered[len(before + header) :].removeprefix(white_space)
+
+
+def _advise_on_thinking(switch: str, answer: Message) -> str:
+    """Return the ways out for an answer with reasoning. `switch` is the argument that turns thinking on, if any."""
+    remove = f"add --map ignore={answer.reasoning_key}" if answer.reasoning else "remove the reasoning"
+    if not switch:
+        return f"pass another template with --chat-template FILE, or {remove}"
+    return f"turn it on with --chat-template {switch}=true or in the row's chat_template_kwargs, or {remove}"
 
 
 def _followed_by(chat: ChatExample, message: Message) -> ChatExample:

@@ -15,7 +15,6 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from sentinel_market.engine.corpus.reward_rows import RewardRow
 from sentinel_market.train.data.parsing.examples import ChatExample, Example
 from sentinel_market.train.data.parsing.messages import Message
 
@@ -52,14 +51,10 @@ class Document:
     """The chat's system message, if it has one."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The chat's arguments of the template."""
-    tools: tuple[dict[str, Any], ...] = ()
-    """The JSON schemas of the tools that the chat shows."""
     question: str = ""
     """The message before the first answer."""
     prompt_hashes: tuple[bytes, ...] = ()
-    """For each learned or sampled answer in the document's row, a hash of everything before that answer."""
-    row: RewardRow = field(default_factory=RewardRow)
-    """The dataset row, for rewards and metrics. Its `references` are set only for GRPO prompts."""
+    """For each learned answer in the document's row, a hash of everything before that answer."""
     pending_text: str = ""
     """A text that belongs before `ids`, and that `Encoder.tokenize_pending` has yet to tokenize."""
     has_quote: bool = False
@@ -72,6 +67,11 @@ class Document:
     def has_prompt(self) -> bool:
         """Whether some tokens are masked from the loss. The first token is never a target, so it does not count."""
         return not self.learned[1:].all()
+
+    @property
+    def num_answers(self) -> int:
+        """The number of spans of targets that follow a masked token."""
+        return int((self.learned[1:] & ~self.learned[:-1]).sum())
 
     @property
     def fingerprint(self) -> bytes:
@@ -128,17 +128,6 @@ class DocumentGroup:
             if message.role == "assistant":
                 fingerprints.append(prefix_hashes[length])
         return cls(documents, tuple(fingerprints), location)
-
-    @classmethod
-    def from_pair(cls, documents: list[Document], location: str) -> DocumentGroup:
-        """Group a preference pair or a GRPO prompt. Only the prompt is hashed, so equal prompts stay in one split."""
-        chosen = documents[0]
-        prompt = chosen.ids[: chosen.learned.argmax()]
-        return cls(documents, (blake3(prompt.tobytes()).digest(),), location)
-
-    def with_identity(self, identity: bytes) -> DocumentGroup:
-        """Hash `identity` into the fingerprint. Equal prompts are then duplicates only if their identities match."""
-        return replace(self, fingerprints=(blake3(self.fingerprints[-1] + identity).digest(),))
 
     def piece(self, start: int, length: int) -> DocumentGroup:
         """Return at most `length` positions of a text, from `start` on."""

@@ -19,16 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from sentinel_market.engine.corpus.vocabulary import find_hidden_ids
 from sentinel_market.train.data.cache import TokenCache
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
-from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample, hash_prefixes
-from sentinel_market.train.rewards.answers import PROMPT_END_TOKENS, Response, split_reasoning
+from sentinel_market.train.data.tokenization.reasoning import MARKERS, PROMPT_END_TOKENS, Response, split_reasoning
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.library_errors import catch_tokenizer_errors
 
@@ -41,8 +39,12 @@ _TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_resp
 # A private-use Unicode character, which stands in for a prefill while the chat is rendered.
 _PREFILL: Final = "\ue000"
 _EMPTY_THOUGHT: Final = re.compile(r"<think>\s*(</think>\s*)?\Z")
+_BORDER_CHARACTERS: Final = 32
+"""This many characters on each side of the start of an answer show whether its first token merges with the prompt."""
 _NOTHING_TO_LEARN: Final = "all its tokens are masked"
-UNMASKED_CHAT: Final = "a conversation is already formatted, so the loss includes user turns; use messages to mask them"
+_UNMASKED_CHAT: Final = (
+    "a conversation is already formatted, so the loss includes user turns; use messages to mask them"
+)
 _KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "[INST]")
 """These show that a text was formatted for a certain family of models."""
 
@@ -99,7 +101,8 @@ class Encoder:
         self.call_end_ids = self.tokenize("".join(self.template.call_end_tokens))
         self._end_ids = {token: self.tokenize(token)[-1] for token in self.template.end_tokens}
         self._eos_token = str(tokenizer.eos_token)
-        self._hidden_ids = find_hidden_ids(tokenizer.backend_tokenizer)
+        added = tokenizer.backend_tokenizer.get_added_tokens_decoder()
+        self._hidden_ids = {index for index, token in added.items() if token.special and token.content not in MARKERS}
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         special_pattern = "|".join(map(re.escape, sorted(self.template.special_tokens)))
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
@@ -128,19 +131,15 @@ class Encoder:
         with catch_tokenizer_errors():
             return str(self._tokenizer.decode(list(ids), **options))
 
-    def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
-        """Decode without special tokens, like `Vocabulary.decode`.
-
-        `keep_special` keeps the markers of reasoning and tool calls.
-        """
-        shown = [token for token in ids if token not in self._hidden_ids]
-        return self.decode(shown, skip_special_tokens=not keep_special)
-
     def read_response(self, prompt: Sequence[int], completion: Sequence[int]) -> Response:
         """Decode the completion of a prompt into its reasoning and its final answer."""
-        text = self.decode_answer(completion, keep_special=True)
-        end_of_prompt = self.decode_answer(prompt[-PROMPT_END_TOKENS:], keep_special=True)
+        text = self._decode_with_markers(completion)
+        end_of_prompt = self._decode_with_markers(prompt[-PROMPT_END_TOKENS:])
         return split_reasoning(text, end_of_prompt)
+
+    def _decode_with_markers(self, ids: Sequence[int]) -> str:
+        """Decode without special tokens, except for the markers of reasoning and tool calls."""
+        return self.decode([token for token in ids if token not in self._hidden_ids])
 
     def encode(self, example: Example) -> EncodedExample:
         """Tokenize an example, and compute its loss mask. A text without a mask still needs `tokenize_pending`.
@@ -257,24 +256,15 @@ class Encoder:
         prompt_hashes = tuple(prefix_hashes[index] for index in answers)
         documents = []
         for text in texts:
-            # The tokenizer may merge the newlines after a think tag with the start of the answer. That cannot happen
-            # at inference, so such a prompt and its answer are tokenized separately.
-            borders = (text.text[max(0, span.start - 8) : span.start + 1] for span in text.answers)
-            tokenize_separately = self.template.is_raw or any("think>\n\n" in border for border in borders)
-            tokenize = self._tokenize_per_span if tokenize_separately else self._tokenize_with_mask
-            ids, learned = self._call(tokenize, text.text, text.answers)
-            row = chat_as_row(messages[: answers[0]], messages[answers[0]])
-            del answers[: len(text.answers)]  # Now `answers[0]` is the first answer of the next text.
+            ids, learned = self._call(self._tokenize_chat, text.text, text.answers, self.template.is_raw)
             document = Document(
                 ids,
                 learned,
                 is_chat=True,
                 system=system,
                 template_kwargs=chat.template_kwargs,
-                tools=chat.tools,
                 question=text.question,
                 prompt_hashes=prompt_hashes,
-                row=row,
             )
             documents.append(document)
         return EncodedExample(documents, notes)
@@ -305,7 +295,7 @@ class Encoder:
         if all(learned for _, learned in example.segments):
             special = example.may_quote and self._special_token.search(body)
             if is_chat:
-                notes.add(UNMASKED_CHAT)
+                notes.add(_UNMASKED_CHAT)
             elif special and is_formatted:
                 notes.add("the text begins with a special token, so all of its special tokens are read as such")
             elif special:
@@ -383,7 +373,7 @@ class Encoder:
         if document.ids[-1] not in self._end_ids.values():
             notes.add("the last unmasked token is not an EOS token, so the model does not learn to stop there")
         if document.is_chat and not document.has_prompt:
-            notes.add(UNMASKED_CHAT)
+            notes.add(_UNMASKED_CHAT)
         return EncodedExample([document], notes)
 
     def _tokenize_with_mask(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
@@ -395,6 +385,21 @@ class Encoder:
         for span in spans:
             learned |= (ends > span.start) & (ends <= span.stop)
         return np.array(encoding["input_ids"], np.int32), learned
+
+    def _tokenize_chat(
+        self, text: str, answers: Sequence[range], is_raw: bool
+    ) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
+        """Like `_tokenize_with_mask`, but each prompt keeps the tokens that it has at inference."""
+        if is_raw or any(self._merges_at(text, answer.start) for answer in answers):
+            return self._tokenize_per_span(text, answers)
+        return self._tokenize_with_mask(text, answers)
+
+    def _merges_at(self, text: str, border: int) -> bool:
+        """Return whether the text after a border changes the tokens before it, as a second line break can."""
+        start = max(0, border - _BORDER_CHARACTERS)
+        alone = self.tokenize(text[start:border])
+        continued = self.tokenize(text[start : border + _BORDER_CHARACTERS])
+        return continued[: len(alone)] != alone
 
     def _tokenize_per_span(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Like `_tokenize_with_mask`, but tokenize prompts and answers separately, as at inference."""

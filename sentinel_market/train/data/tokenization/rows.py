@@ -7,30 +7,25 @@ without examples is left out.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain, islice
-from pathlib import Path
 from typing import Final
 
 from blake3 import blake3
 
-from sentinel_market.engine.corpus.reward_rows import RewardRow
-from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
-from sentinel_market.train.data.loading.files import ArrowRow, BrokenLine, LineCounter, Row
+from sentinel_market.train.data.errors import ColumnsError, DropRowError, ExcludeRowError, NoDataError, RefuseDataError
+from sentinel_market.train.data.loading.files import BrokenLine, LineCounter, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
+from sentinel_market.train.data.parsing.cells import list_columns
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, find_text_columns, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
 from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
-from sentinel_market.train.data.parsing.reward_rows import as_json, with_own_cells
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.data.tokenization.pairs import encode_pair, pair_layout, side_readers
-from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -134,6 +129,7 @@ def _read_files(
                 yield row
         except NoDataError as error:
             left_out.append(error)
+            own_report.unusable_files[str(error)] = file_report.rows
             continue
         except GeneratorExit:
             own_report.add(file_report)
@@ -149,7 +145,8 @@ def _read_files(
             lines.require_few_broken()
     if not num_rows and own_report.dropped:
         reason, _ = own_report.drops_by_count()[0]
-        raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
+        way_out = own_report.ways_out.get(reason, "correct the rows")
+        raise NoDataError(f"no row of {name} can be used: {reason}; {way_out}")
     if not num_rows:
         # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
         columns_errors = [error for error in left_out if isinstance(error, ColumnsError)]
@@ -167,17 +164,14 @@ def _encode_file(
     first_row: Row = {}
     has_layout = False
     template_problem = ""
-    # A row's location leaves out the folder, so that moving the file does not change the reward data's digest.
-    base_name = Path(file.name).name if Path(file.name).is_file() else file.name
     file_rows = encoder.split_documents(file.rows, report.notes) if file.is_plain_file else iter(file.rows)
     first_rows = list(islice(file_rows, 1 if file.is_plain_file else _INSPECTED_ROWS))
     first_columns = chain.from_iterable(first_rows)
     if column_map.is_optional and column_map.main.keys().isdisjoint(first_columns):
         column_map = replace(column_map, main={})
-    may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
-    if not column_map.has_code:  # A Python reward or an environment gets all columns, so none is unused.
-        column_map = replace(column_map, text_columns=find_text_columns(first_rows))
-    for number, file_row in enumerate(chain(first_rows, file_rows), 1):
+    column_map = replace(column_map, text_columns=find_text_columns(first_rows))
+    all_rows = chain(first_rows, file_rows)
+    for number, file_row in enumerate(all_rows, 1):
         if number > _MAX_UNKNOWN_ROWS and not has_layout:
             break
         report.rows += 1
@@ -193,31 +187,32 @@ def _encode_file(
             template_problem = template_problem or f"in {location}, {error}; correct the template"
             continue
         first_row = first_row or row
-        layout = _find_layout(row, column_map)
-        problem = explain_ambiguous_row(row, layout) if may_be_ambiguous else ""
+        layout = column_map.get_layout(row)
+        problem = "" if column_map.main else explain_ambiguous_row(row, layout)
         if problem:
             if has_layout:  # Earlier rows may have been yielded, so it is too late to skip the file.
                 raise ConfigError(f"{location} {problem}")
+            report.rows += sum(1 for _ in islice(all_rows, _MAX_UNKNOWN_ROWS))  # These rows are lost too.
             raise ColumnsError(f"{file.name} {problem}")
         if not layout:
-            report.drop("it lacks the columns of an example", location)
+            report.drop("it lacks the columns of an example", location, way_out=_advise_on_columns(row))
             continue
         has_layout = True
         try:
             encoded = _encode_row(row, layout, column_map, location=location, encoder=encoder, report=report)
             row_digest = blake3(repr(full_row).encode()).digest()
             group = replace(encoded.group, row_digest=row_digest)
+        except ExcludeRowError as error:
+            report.exclude(str(error), location)
+            continue
         except DropRowError as error:
-            report.drop(str(error), location)
+            report.drop(str(error), location, way_out=error.way_out)
             continue
         except RefuseDataError as error:
             raise ConfigError(f"{location} {error}") from None
         except RecursionError:
             report.drop("it is nested too deeply", location)
             continue
-        stored = file_row.stored if isinstance(file_row, ArrowRow) else file_row
-        source = RewardRow(columns=stored, location=f"row {number} of {base_name}")
-        group = _with_reward_rows(group, row, layout, source=source, column_map=column_map, report=report)
         yield replace(encoded, group=group, is_plain_file=file.is_plain_file)
         report.unused_columns |= full_row.keys() & column_map.ignored
         for template in column_map.templates:
@@ -228,68 +223,24 @@ def _encode_file(
         raise make_columns_error(file.name, first_row, column_map)
 
 
-def _find_layout(row: Row, column_map: ColumnMap) -> Layout:
-    if column_map.prompts:
-        return prompt_layout(row, column_map)
-    return pair_layout(row, column_map) if column_map.pairs else column_map.get_layout(row)
+def _advise_on_columns(row: Row) -> str:
+    return (
+        f"name the right columns with --map (it has: {list_columns(row)}), put each whole chat into one row as "
+        '{"messages": [...]}, or remove these rows'
+    )
 
 
 def _encode_row(
     row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
 ) -> EncodedRow:
-    """Tokenize a preference pair, a prompt or an example. Add its notes and its unused parts to the report."""
-    example = None
-    if column_map.pairs:
-        readers = side_readers(row, layout, column_map)
-        encoded = encode_pair(row, layout, readers, encoder)
-        group = DocumentGroup.from_pair(encoded.documents, location)
-    elif column_map.prompts:
-        readers = [RowReader(row, layout, column_map)]
-        encoded = encode_prompt(readers[0], encoder, column_map.environment)
-        group = DocumentGroup.from_pair(encoded.documents, location)
-    else:
-        readers = [RowReader(row, layout, column_map)]
-        example = readers[0].read()
-        encoded = encoder.encode(example)
-        group = DocumentGroup.from_example(encoded.documents, location, example)
-    split = readers[0].read_split()
-    used_columns = set()
-    notes = set(encoded.notes)
-    for reader in readers:
-        used_columns |= reader.used_columns
-        notes |= reader.notes
-        report.unused_keys |= reader.unused_keys
-    report.used_columns |= row.keys() & {*layout, *used_columns}
-    if not column_map.has_code:
-        report.unused_columns |= row.keys() - used_columns
-    report.notes.update(notes)
+    """Parse and tokenize a row. Add its notes and its unused parts to the report."""
+    reader = RowReader(row, layout, column_map)
+    example = reader.read()
+    encoded = encoder.encode(example)
+    split = reader.read_split()
+    report.used_columns.update(layout)
+    report.unused_columns |= reader.unused_columns
+    report.unused_keys |= reader.unused_keys
+    report.notes.update(encoded.notes | reader.notes)
+    group = DocumentGroup.from_example(encoded.documents, location, example)
     return EncodedRow(group, split, is_text=isinstance(example, TextExample))
-
-
-def _with_reward_rows(
-    group: DocumentGroup, row: Row, layout: Layout, *, source: RewardRow, column_map: ColumnMap, report: DataReport
-) -> DocumentGroup:
-    """Attach the cells of `source` to each document, for rewards and metrics.
-
-    A Python reward can read any cell, so rows then count as duplicates only if all their cells are equal.
-    """
-    if "input_ids" in layout.values():  # As Python lists, its cells would take many times the memory of the tokens.
-        return group
-    stored = {column: cell for column, cell in source.columns.items() if column not in column_map.ignored}
-    documents = []
-    for document in group.documents:
-        reward_row = with_own_cells(document.row, row, layout, stored=stored)
-        reward_row = replace(reward_row, location=source.location)
-        if document.tools and isinstance(reward_row.prompt, str):
-            # A reward function gets a completion as messages only if its prompt is messages, and tool calls need that
-            # form.
-            reward_row = replace(reward_row, prompt=document.row.prompt)
-        if column_map.has_code:
-            columns = as_json(reward_row.columns)
-            lost = reward_row.columns.keys() - columns.keys()
-            report.notes.update(f"the column {name} has no JSON form, so no reward gets it" for name in lost)
-            report.reward_columns.update(columns)
-            reward_row = replace(reward_row, columns=columns)
-            group = group.with_identity(json.dumps(columns, sort_keys=True).encode())
-        documents.append(replace(document, row=reward_row))
-    return replace(group, documents=documents)

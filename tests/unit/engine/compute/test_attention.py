@@ -23,11 +23,11 @@ def make_inputs(length: int = LENGTH, num_heads: int = 4, width: int = 16) -> li
     return [torch.randn(2, heads, length, width, generator=generator) for heads in (num_heads, 2, 2)]
 
 
-def make_mask(length: int = LENGTH, *, window: int = 1 << 30, queries: int = 0, selects: bool = False) -> CausalMask:
+def make_mask(length: int = LENGTH, *, window: int = 1 << 30, selects: bool = False) -> CausalMask:
     indices, seconds = torch.arange(length), torch.tensor(SECOND_DOCUMENTS).unsqueeze(1)
     starts = (indices >= seconds) * seconds
     selected = (torch.rand(2, length, length) < 0.5) | torch.eye(length, dtype=torch.bool) if selects else None
-    return CausalMask(starts, starts.maximum(indices - window + 1)[:, -queries:], selected)
+    return CausalMask(starts, starts.maximum(indices - window + 1), selected)
 
 
 def attend_plainly(
@@ -45,7 +45,7 @@ def attend_plainly(
     if softcap is not None:
         scores = softcap * torch.tanh(scores / softcap)
     indices = torch.arange(key.shape[2])
-    is_visible = (indices >= mask.first_keys.unsqueeze(2)) & (indices <= indices[-query.shape[2] :, None])
+    is_visible = (indices >= mask.first_keys.unsqueeze(2)) & (indices <= indices[:, None])
     if mask.selected is not None:
         is_visible &= mask.selected
     scores = scores.masked_fill(~is_visible.unsqueeze(1), -math.inf)
@@ -67,11 +67,11 @@ def compute_errors(inputs: list[Tensor], mask: CausalMask, **options: Any) -> li
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mask", [{}, {"window": 40}, {"queries": 1}, {"queries": 270, "window": 9}, {"selects": True}])
+@pytest.mark.parametrize("mask", [{}, {"window": 40}, {"window": 9}, {"selects": True}])
 @pytest.mark.parametrize(("softcap", "has_sinks"), [(None, False), (1.5, True)])
 def test_attention_and_its_gradients_are_close_to_fp64(mask: dict, softcap: float | None, has_sinks: bool) -> None:
     query, key, value = make_inputs()
-    inputs = [query[:, :, -mask.get("queries", 0) :], key + 0.5, value, *[torch.arange(4.0)] * has_sinks]
+    inputs = [query, key + 0.5, value, *[torch.arange(4.0)] * has_sinks]
     assert max(compute_errors(inputs, make_mask(**mask), softcap=softcap)) < 0.02
 
 
@@ -134,11 +134,12 @@ def test_hidden_tiles_are_skipped_and_no_scores_are_kept(monkeypatch: pytest.Mon
 
 
 def test_a_hidden_tile_gives_what_a_skipped_one_gives_even_with_infinite_values() -> None:
-    """A CPU skips such a tile while it samples, and a GPU does not. Here the first row keeps it from being skipped."""
-    query, key, value = torch.ones(2, 1, 1, 4), torch.ones(2, 1, 300, 4), torch.ones(2, 1, 300, 4)
+    """The second row cannot see the first tile from its token 290 on. The first row keeps it from being skipped."""
+    query, key, value = torch.ones(3, 2, 1, 300, 4)
     value[1, 0, 0] = torch.inf
-    starts, first_keys = torch.zeros((2, 300), dtype=torch.int64), torch.tensor([[0], [290]])
+    starts, first_keys = torch.zeros((2, 2, 300), dtype=torch.int64)
+    first_keys[1, 290:] = 290
     with portable_arithmetic():
         hidden = attend(query, key, value, CausalMask(starts, first_keys), scaling=1.0)[1:]
         skipped = attend(query[1:], key[1:], value[1:], CausalMask(starts[1:], first_keys[1:]), scaling=1.0)
-    assert torch.equal(hidden, skipped)
+    assert torch.equal(hidden[:, 290:], skipped[:, 290:])

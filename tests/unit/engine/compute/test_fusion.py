@@ -22,7 +22,7 @@ from sentinel_market.engine.conformance.vectors import StepCase, compute_digests
 from tests.unit.engine.compute.support import same_bits
 
 FAMILIES = ("llama-3.2", "gpt-2", "gpt-oss", "qwen3.5")
-VECTORS = [f"steps/{name}" for name in (*FAMILIES, "nf4, streaming", "sampling", "long sequence")]
+VECTORS = [f"steps/{name}" for name in (*FAMILIES, "nf4, streaming", "long sequence")]
 
 
 @pytest.fixture

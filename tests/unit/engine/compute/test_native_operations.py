@@ -72,19 +72,19 @@ def test_unsafe_operators_are_found() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("method", "objective", "precision"),
+    ("method", "precision"),
     [
-        ("full", "sft", "fp32"),
-        ("lora", "dpo", "bf16"),
-        soak("lora", "sft", "fp32"),
-        soak("full", "sft", "bf16"),
+        ("full", "fp32"),
+        ("lora", "bf16"),
+        soak("lora", "fp32"),
+        soak("full", "bf16"),
     ],
 )
 @pytest.mark.parametrize("family", soak_except(MODELS, "llama-3.2", "gemma-2", "gpt-2", "olmo", "phi-4-mini"))
-def test_a_step_uses_only_deterministic_operators(family: str, method: Any, objective: Any, precision: str) -> None:
-    case = StepCase(model=MODELS[family], method=method, objective=objective)
+def test_a_step_uses_only_deterministic_operators(family: str, method: Any, precision: str) -> None:
+    case = StepCase(model=MODELS[family], method=method)
     stages = case.build_stages(portable=False)
     with Recorder() as recorder:
-        case.run(stages, make_config(objective=objective, precision=precision))
+        case.run(stages, make_config(precision=precision))
     assert "softplus_backward" in recorder.names
     assert not recorder.unsafe_names()

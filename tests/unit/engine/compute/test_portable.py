@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from sentinel_market.engine.compute.portable import UnsupportedOperationError, portable_arithmetic
 from sentinel_market.engine.conformance.vectors import OPERATIONS, StepCase, load_vectors, normals, run_operation
-from sentinel_market.engine.steps.objectives.losses import cross_entropy
+from sentinel_market.engine.steps.loss import cross_entropy
 from sentinel_market.engine.values.tensors import NonFiniteError
 from testbed.arithmetic import rounded_products
 from tests.support.variants import soak_except
@@ -117,17 +117,13 @@ def test_an_operation_without_a_portable_form_is_refused(name: str) -> None:
 # `test_vectors` pins the bits of all these steps, so their accuracy cannot change unnoticed.
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", soak_except(STEPS, "gpt-2", "gpt-oss", "qwen3.5", "dpo, fp16 base, checkpointing", "long sequence")
+    "name", soak_except(STEPS, "gpt-2", "gpt-oss", "qwen3.5", "lora, fp16 base, checkpointing", "long sequence")
 )
 def test_a_step_is_close_to_fp32(name: str) -> None:
     case = StepCase(**STEPS[name])
     results = case.run(case.build_stages(portable=True))
     with rounded_products(torch.float32):
         references = case.run(case.build_stages(portable=False))
-    if case.samples:  # A draw near the edge between two tokens can differ, and so can the rest of that completion.
-        is_same = (results.pop(-2) == references.pop(-2)).all(dim=1)
-        assert is_same.float().mean() >= 0.5
-        results[-1], references[-1] = results[-1][is_same], references[-1][is_same]
     # A router or an indexer that chooses otherwise for one token moves the gradient of so small a batch.
     tolerance = 0.25 if any("expert" in key or "indexer" in key for key in case.model) else 0.05
     for result, expected in zip(results, references, strict=True):

@@ -41,7 +41,7 @@ KERNELS = {
     },
 }
 MACHINES = [
-    ("baseline", 3, ["host/", "operations/", "steps/llama-3.2", "steps/gpt-oss", "steps/sampling"]),
+    ("baseline", 3, ["host/", "operations/", "steps/llama-3.2", "steps/gpt-oss"]),
     *(pytest.param(*machine, [], marks=pytest.mark.soak) for machine in product(KERNELS, (1, 2, 3))),
 ]
 

@@ -39,7 +39,7 @@ def compare_with_cpu(job: TinyJob) -> dict[torch.dtype, list[str]]:
     return {dtype: wrong for dtype, found in results.items() if (wrong := find_differences(expected, found))}
 
 
-# `test_option_pairs` compares dense models, experts, 4 bits and each objective in `make test-all`.
+# `test_option_pairs` compares dense models, experts and 4 bits in `make test-all`.
 @pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gpt-oss", "qwen3.5"))
 def test_each_family(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
     if family in ("gpt-oss", "qwen3.5"):  # Their two kinds of layers alternate.
@@ -51,13 +51,13 @@ def test_each_family(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: st
 @pytest.mark.parametrize(
     ("family", "quantization", "settings"),
     [
-        soak("qwen3", "nf4", {"objective": "dpo", "layers": "streamed"}),
-        soak("qwen3-moe", "nf4", {"objective": "grpo", "layers": "checkpointed"}),
-        soak("gpt-oss", "mxfp4", {"objective": "grpo"}),
-        soak("qwen3.5", "nf4", {"objective": "grpo"}),
+        soak("qwen3", "nf4", {"layers": "streamed"}),
+        soak("qwen3-moe", "nf4", {"layers": "checkpointed"}),
+        soak("gpt-oss", "mxfp4", {}),
+        soak("qwen3.5", "nf4", {}),
     ],
 )
-def test_four_bits_with_dpo_sampling_and_trainable_tokens(
+def test_four_bits_with_trainable_tokens(
     tmp_path: Path, family: str, quantization: str, settings: dict[str, str]
 ) -> None:
     sizes = {} if quantization == "mxfp4" else {"num_hidden_layers": 2}

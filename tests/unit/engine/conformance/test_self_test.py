@@ -86,12 +86,10 @@ def test_each_process_checks_its_own_products() -> None:
 
 def test_a_wrong_digest_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
-    monkeypatch.setattr(self_test, "_TESTED_VECTORS", ["steps/sampling"])
+    monkeypatch.setattr(self_test, "_TESTED_VECTORS", ["steps/llama-3.2"])
     assert self_test._test_implementation("cpu", EAGER) is None
-    monkeypatch.setattr(
-        "sentinel_market.engine.layers.sampling._random_numbers", lambda *args: torch.zeros(args[-1]).long()
-    )
-    assert "steps/sampling" in str(self_test._test_implementation("cpu", EAGER))
+    monkeypatch.setattr("sentinel_market.engine.conformance.vectors.count_targets", lambda _: 1)
+    assert "steps/llama-3.2" in str(self_test._test_implementation("cpu", EAGER))
 
 
 def read_autogroup_of_background_test() -> str:

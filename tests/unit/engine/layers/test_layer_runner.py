@@ -66,7 +66,7 @@ def test_kept_layers_change_no_bit(family: str, method: str, precision: Precisio
 
 def test_a_pass_without_gradients_is_not_compiled(lora: ModelSection) -> None:
     stage = StageModel(lora, layer_runner=LayerRunner(is_compiled=True))
-    with mock.patch.object(layer_runner, "_make_compiled_call") as compiler, stage.as_reference():
+    with mock.patch.object(layer_runner, "_make_compiled_call") as compiler, torch.no_grad():
         stage(torch.ones(1, 4, dtype=torch.int64))
     compiler.assert_not_called()
 
@@ -129,5 +129,4 @@ def test_one_set_of_graphs_serves_every_training_pass(tmp_path: Path) -> None:
     assert find_differences(compiled, run_pass(StreamedStage(model, group_size=1, layer_runner=runner))) == []
     for length in (9, 23, 32, 64):
         run_pass(checkpointed, length=length)
-    run_pass(checkpointed, objective="dpo", beta=0.1)
     assert counters["stats"]["unique_graphs"] == num_graphs

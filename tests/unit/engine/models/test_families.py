@@ -277,16 +277,13 @@ def test_other_published_layouts_give_the_same_model(tmp_path: Path, family: str
 
 
 @pytest.mark.slow
-def test_trainable_tokens_start_at_the_base_model_and_are_off_in_the_reference_of_dpo(tmp_path: Path) -> None:
+def test_trainable_tokens_start_at_the_base_model(tmp_path: Path) -> None:
     plain = StageModel(load_test_model(write_model(tmp_path, "gpt-oss")))
     settings = VARIANTS["tokens"] | VARIANTS["experts"]
     stage = StageModel(load_test_model(tmp_path, **settings))
     expected = pipeline_logits([plain], PACKED)
     stage.load_weights(stage.initial_weights(0))
     torch.testing.assert_close(pipeline_logits([stage], PACKED), expected)
-    stage.load_weights(moved_weights(stage.section))
-    with stage.as_reference():
-        assert torch.equal(pipeline_logits([stage], PACKED), expected)
 
 
 @pytest.mark.parametrize(

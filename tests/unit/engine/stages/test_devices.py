@@ -30,7 +30,6 @@ pytestmark = pytest.mark.slow
         ("lora", 3, False, {"batch_size": 2}),
         ("full", 1, False, {"batch_size": 2}),
         soak("lora", 3, False, {"precision": "bf16"}),
-        soak("lora", 1, False, {"batch_size": 2, "objective": "dpo"}),
         ("lora", 2, True, {}),
     ],
 )

@@ -15,7 +15,7 @@ from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.engine.models.architecture import get_meta_model
 from sentinel_market.engine.models.layout import ALIGNMENT, embedding_and_head_names, get_parameter_specs
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.objectives import losses as token_losses
+from sentinel_market.engine.steps import loss
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE
 from sentinel_market.utils.errors import ConfigError
@@ -37,9 +37,7 @@ def run_pipeline(stages: list[StageModel], tokens: Tensor, targets: Tensor) -> T
     activation = None
     for stage in stages[:-1]:
         activation = stage(tokens, activation)
-    return token_losses.compute_token_losses(
-        stages[-1], Microbatch(tokens, targets, activation), token_losses.cross_entropy
-    )
+    return loss.compute_losses(stages[-1], Microbatch(tokens, targets, activation))
 
 
 @pytest.mark.slow
@@ -59,7 +57,7 @@ def test_logits_in_chunks_give_the_same_losses_and_gradient(folders, monkeypatch
     expected_gradient = stage.accumulated_gradient()
     stage.zero_grad()
 
-    monkeypatch.setattr(token_losses, "MAX_LOGITS", 5 * 272)
+    monkeypatch.setattr(loss, "MAX_LOGITS", 5 * 272)
     rows = []
     stage.transformer.lm_head.register_forward_pre_hook(lambda _head, inputs: rows.append(inputs[0].shape[-2]))
     losses = run_pipeline([stage], TOKENS, TARGETS)

@@ -11,7 +11,6 @@ from typing import Any, get_args
 import pytest
 import torch
 
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import Precision
 from testbed.models import load_test_model
 from testbed.simulated_cuda import Gpu, call_on_gpu
@@ -24,8 +23,6 @@ pytestmark = pytest.mark.slow
 OPTIONS: dict[str, tuple[Any, ...]] = {
     "kind": ("native", "portable"),
     "family": ("qwen3", "gpt-2", "mixtral"),
-    "objective": tuple(OBJECTIVES),
-    "has_reference_adapter": (False, True),
     "method": ("lora", "full"),
     "quantization": ("none", "nf4"),
     "targets": ("default", "mlp"),
@@ -42,20 +39,14 @@ SMALL = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2}
 
 def is_offered(job: dict[str, Any]) -> bool:
     """Return whether the options fit together. A job for which this is wrongly true is refused, and fails."""
-    objective = OBJECTIVES[job["objective"]]
-    needs_whole_model = objective.needs_whole_model
     if job["kind"] == "portable" and job["precision"] != "fp32":
-        return False
-    if job["has_reference_adapter"] and not objective.uses_reference_model:
-        return False
-    if job["layers"] == "streamed" and objective.uses_sampling:
         return False
     if job["stages"] == 1 and job["activation_bits"] is not None:
         return False
-    if job["stages"] > 1 and (needs_whole_model or (job["family"] == "gpt-2" and job["trainable_tokens"])):
+    if job["stages"] > 1 and job["family"] == "gpt-2" and job["trainable_tokens"]:
         return False
     needs_adapters = job["quantization"] != "none" or job["targets"] != "default" or job["trainable_tokens"]
-    needs_adapters = needs_adapters or needs_whole_model or job["family"] == "mixtral" or job["layers"] == "streamed"
+    needs_adapters = needs_adapters or job["family"] == "mixtral" or job["layers"] == "streamed"
     return job["method"] == "lora" or not needs_adapters
 
 
@@ -97,8 +88,6 @@ def test_a_job_that_is_accepted_trains(
     )
     if is_portable:
         settings["precision"] = "fp32"
-    if settings["has_reference_adapter"]:
-        settings["beta"] = 0.1
     job = make_tiny_job(model, portable=is_portable, eval_sequences=1, **settings)
     on_cpu = job.run_step("cpu")
     assert on_cpu["first moment"].any()

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.engine.config.objectives import OBJECTIVES
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.architecture import get_layers
@@ -19,7 +18,7 @@ from sentinel_market.engine.steps.pipeline import decode_inputs
 from sentinel_market.engine.steps.step import Update, compute_update, evaluate
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.verification.claims import digest_update
-from testbed.models import ALL_CONFIGS, load_test_model, pairs, write_model
+from testbed.models import ALL_CONFIGS, load_test_model, write_model
 from testbed.pipeline import load_batch, padding_mask
 from tests.support.streaming import record_loads
 from tests.support.variants import soak, soak_except
@@ -30,8 +29,7 @@ pytestmark = pytest.mark.slow
 
 def make_batch(model: StageModel, config: TrainingConfig) -> Batch:
     """Return three microbatches, with random tensors from the stage's neighbours."""
-    data = pairs() if OBJECTIVES[config.objective].uses_pairs else corpus()
-    batch = load_batch(data.train, 0, config)
+    batch = load_batch(corpus().train, 0, config)
     microbatches = []
     for microbatch in batch.microbatches:
         activation, gradient = torch.randn(2, *microbatch.tokens.shape, model.section.dim)
@@ -101,9 +99,8 @@ def test_every_stage_of_a_pipeline_gives_the_same_bits(lora: ModelSection, stage
 
 
 @pytest.mark.parametrize("precision", [soak("fp32"), "bf16"])
-@pytest.mark.parametrize("objective", [name for name, item in OBJECTIVES.items() if not item.uses_sampling])
-def test_every_objective_gives_the_same_bits(lora: ModelSection, objective: str, precision: str) -> None:
-    assert_same_bits(replace(lora, seq_len=24), group=2, objective=objective, precision=precision)
+def test_a_whole_model_gives_the_same_bits(lora: ModelSection, precision: str) -> None:
+    assert_same_bits(lora, group=2, precision=precision)
 
 
 def test_the_portable_class_gives_the_same_bits(lora: ModelSection) -> None:

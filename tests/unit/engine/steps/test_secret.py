@@ -15,7 +15,6 @@ from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, digest_block_sums, quantize_gradient
 from sentinel_market.estimates.memory import RESIDENT
 from sentinel_market.estimates.placement import make_stage
-from sentinel_market.train.rewards.responder import EnvironmentResponder
 from sentinel_market.verification.claims import digest_update
 from testbed.simulated_cuda import Gpu, call_on_gpu
 from tests.support.steps import TinyJob, make_tiny_job
@@ -36,7 +35,6 @@ def run_step(job: TinyJob, device: str = "cpu", *, with_secret: bool = True) -> 
         batch,
         config=config,
         with_secret=with_secret,
-        make_responder=EnvironmentResponder,
     )
 
 
@@ -81,7 +79,7 @@ def test_negative_zeros_and_subnormal_numbers_count_as_zero(value: float) -> Non
     assert digest_block_sums(torch.full((BLOCK_SIZE,), value)) == digest_block_sums(torch.zeros(BLOCK_SIZE))
 
 
-@pytest.mark.parametrize("settings", [{}, soak(LOCAL_STEPS), soak({"objective": "grpo"})], ids=str)
+@pytest.mark.parametrize("settings", [{}, soak(LOCAL_STEPS)], ids=str)
 def test_the_portable_class_has_the_same_secret_on_a_gpu(lora: ModelSection, settings: dict[str, int]) -> None:
     job = make_tiny_job(lora, portable=True, bits=8, **settings)
     expected = run_step(job).secret

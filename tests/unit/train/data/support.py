@@ -54,6 +54,12 @@ def unpack_tokens(part: Sequences) -> list[tuple[list[int], list[bool]]]:
     return documents
 
 
+def split_answers(ids: list[int], mask: list[Any]) -> list[tuple[list[int], list[int]]]:
+    """Return each answer of a loss mask as the tokens before it, and its own tokens."""
+    starts = [index for index in range(1, len(ids)) if mask[index] and not mask[index - 1]]
+    return [(ids[:start], ids[start : [*map(bool, mask), False].index(False, start)]) for start in starts]
+
+
 def marked_texts(part: Sequences, tokenizer: Any) -> list[str]:
     """Return the text of each document, with the learned tokens in «guillemets»."""
     texts = []

@@ -75,15 +75,6 @@ def test_the_other_field_comes_from_the_map_or_from_its_usual_name() -> None:
     assert "--completion" in get_refusal([row], prompt="{question}?")
 
 
-def test_the_prompt_of_a_preference_pair() -> None:
-    row = {"story": "s", "question": "q", "chosen": "a", "rejected": "b"}
-    settings: dict[str, Any] = {"pairs": True, "prompt": "{story} {question}"}
-    assert teach_all(row, **settings) == ["U:s q$ A:«a$»", "U:s q$ A:«b$»"]
-    chats = {side: [user("q"), assistant(side)] for side in ("chosen", "rejected")}
-    assert "--prompt" in get_refusal([row | chats], **settings)
-    assert "--completion" in get_refusal([row], completion="{story}", **settings)
-
-
 @pytest.mark.parametrize(
     ("template", "named"),
     [
@@ -103,9 +94,9 @@ def test_a_wrong_template_is_refused_with_the_names_that_exist(template: str, na
 
 
 def test_rows_that_lack_a_value_are_counted() -> None:
-    rows = [{"b": "x"}, {"a": "", "b": ""}, {"a": None, "b": "y"}]
+    rows = [{"b": "x"}, {"a": "", "b": ""}, {"a": None, "b": "y"}, {"a": "z", "b": "z"}]
     prepared = prepare_rows([row | {"output": "a"} for row in rows], validation=0, prompt="Q:{a}{b}")
-    assert taught(prepared) == ["U:Q:y$ A:«a$»"]
+    assert taught(prepared) == ["U:Q:y$ A:«a$»", "U:Q:zz$ A:«a$»"]
     assert sorted(prepared.report.dropped.values()) == [["row 1 of a.jsonl"], ["row 2 of a.jsonl"]]
     assert "{a} is empty" in report_text(prepared)
 

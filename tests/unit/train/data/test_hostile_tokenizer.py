@@ -10,14 +10,12 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.engine.corpus.vocabulary import Vocabulary, make_vocabulary
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.parsing.examples import TextExample
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import load_tokenizer, read_chat_template
 from sentinel_market.train.output.folder import write_tokenizer
-from sentinel_market.train.rewards.replies import ReplyEncoder
-from sentinel_market.utils.errors import ConfigError, RewardError
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.library_errors import catch_tokenizer_errors
 from tests.support.hostile_tokenizers import SECRET, holds_secret, run_code, steal_file
 
@@ -175,9 +173,8 @@ def test_a_tokenizer_that_fails_to_decode_one_token_is_refused(folder):
     strip = {"type": "Strip", "content": "Z", "start": 1, "stop": 1}
     update(folder / "tokenizer.json", decoder={"type": "Sequence", "decoders": [strip, byte_level]})
     tokenizer = load_tokenizer(folder)
-    for decode in (Encoder(tokenizer).decode, make_vocabulary(tokenizer, 272).decode):
-        with pytest.raises(ConfigError, match="tokenizer"):
-            decode(tokenizer.encode("Z"))
+    with pytest.raises(ConfigError, match="tokenizer"):
+        Encoder(tokenizer).decode(tokenizer.encode("Z"))
 
 
 @pytest.mark.parametrize(
@@ -202,20 +199,6 @@ def test_a_template_that_writes_invalid_unicode_is_refused(folder):
     tokenizer = load_tokenizer(folder, r"{{ '\ud800' }}{{ messages[0].content }}")
     with pytest.raises(ConfigError, match="template"):
         prompt_tokens(tokenizer, "Hello", chat=True)
-
-
-def test_a_panic_on_a_reply_is_an_ordinary_error(folder, capfd):
-    update(folder / "tokenizer.json", normalizer={"type": "Replace", "pattern": {"Regex": "^(?=Z)"}, "content": "xx"})
-    encoder = ReplyEncoder((folder / "tokenizer.json").read_bytes(), 260, max_tokens=8)
-    with pytest.raises(RewardError, match="tokenizer"):
-        encoder.encode([("", "Z")])
-    assert not capfd.readouterr().err
-
-
-def test_a_stored_tokenizer_that_does_not_load_is_an_ordinary_error(folder):
-    update(folder / "tokenizer.json", normalizer={"type": "Replace", "pattern": {"Regex": "("}, "content": ""})
-    with pytest.raises(ConfigError, match="tokenizer"):
-        Vocabulary((folder / "tokenizer.json").read_bytes(), 260).decode([1])
 
 
 def test_other_output_survives_a_call_of_the_tokenizer(capfd):

@@ -258,7 +258,7 @@ def test_the_hub_loader_on_local_files(tmp_path: Path, monkeypatch: pytest.Monke
     write("hub/ann/pairs/test.jsonl", jsonl([pair("other", "split")]))
     write("hub/ann/code/code.py", "open('ran', 'w')")
     for name in "ann/pairs", "ann/pairs:default":
-        corpus = run(name).corpus
+        corpus = run(name, validation=name).corpus
         assert sorted(unpack(corpus.train)) == expected(PAIRS)
         assert unpack(corpus.validation) == expected([("other", "split")])
     write("private.jsonl", jsonl(ROWS))

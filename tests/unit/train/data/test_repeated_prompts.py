@@ -8,25 +8,14 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.engine.corpus.sequences import Sequences, token_ids
 from sentinel_market.engine.corpus.shards import make_shard_reader, open_local_shards
-from sentinel_market.engine.corpus.vocabulary import make_vocabulary
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.prepare import PreparedData
-from sentinel_market.train.data.prompts import PromptTask
 from testbed.preparing import prepare_with
 from tests.unit.train.data.support import assistant, jsonl, report_text, user, write
 
 TOKENIZER = byte_tokenizer()
-SAMPLING = SamplingSection(
-    max_tokens=8, stop_tokens=(256,), rewards=(Reward(kind="python", function="f", file="f.py"),)
-)
-OBJECTIVES: dict[str, dict[str, Any]] = {
-    "dpo": {"pairs": True},
-    "grpo": {"task": PromptTask(sampling=SAMPLING, vocabulary=make_vocabulary(TOKENIZER, len(TOKENIZER)))},
-}
 
 
 @pytest.fixture(autouse=True)
@@ -44,8 +33,6 @@ def make_row(form: str, question: str, answer: str) -> dict[str, Any]:
         "greeting": {"messages": [user("Hi"), assistant("Hello"), *turn]},
         "segments": {"segments": [{"text": question, "label": False}, {"text": answer, "label": True}]},
         "ids": {"input_ids": question_ids + answer_ids, "labels": [-100] * len(question_ids) + answer_ids},
-        "dpo": {"prompt": question, "chosen": answer, "rejected": "No."},
-        "grpo": {"prompt": question, "answer": answer},
     }
     return forms[form]
 
@@ -75,9 +62,9 @@ def assert_no_leak(validated: PreparedData, trained: PreparedData) -> None:
     assert not any("prompt" in warning for warning in validated.report.warnings())
 
 
-@pytest.mark.parametrize("form", ["completion", "two turns", "greeting", "segments", "ids", "grpo"])
+@pytest.mark.parametrize("form", ["completion", "two turns", "greeting", "segments", "ids"])
 def test_the_answers_to_one_prompt_stay_on_one_side(form: str) -> None:
-    prepared = run(make_rows("abcdef", form), **OBJECTIVES.get(form, {}))
+    prepared = run(make_rows("abcdef", form))
 
     assert_no_leak(prepared, prepared)
     assert len(prepared.samples) == 24
@@ -99,10 +86,9 @@ def test_another_source_does_not_train_on_a_validation_prompt() -> None:
     assert_no_leak(prepared, prepared)
 
 
-@pytest.mark.parametrize("form", ["completion", "dpo", "grpo"])
-def test_a_later_stage_does_not_validate_on_a_trained_prompt(form: str) -> None:
+def test_a_later_stage_does_not_validate_on_a_trained_prompt() -> None:
     first = run(make_rows("a", questions=16), validation=0)
-    second = run(make_rows("b", form), earlier_data=[first.corpus.digest], **OBJECTIVES.get(form, {}))
+    second = run(make_rows("b"), earlier_data=[first.corpus.digest])
 
     assert_no_leak(second, first)
     assert len(find_questions(second.corpus.train)) == 16
@@ -135,7 +121,7 @@ def test_a_given_validation_set_with_trained_prompts_gets_a_warning(origin: str)
     if origin == "file":
         prepared = run(train, validation=write("own.jsonl", jsonl(validation)))
     elif origin == "column":
-        prepared = run(train + [row | {"split": "test"} for row in validation], validation="")
+        prepared = run(train + [row | {"split": "dev"} for row in validation], validation="")
     else:
         earlier = run(train, validation=0).corpus.digest
         prepared = run(make_rows("c", questions=10), validation=validation, earlier_data=[earlier])

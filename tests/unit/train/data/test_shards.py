@@ -24,7 +24,7 @@ from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
+from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.files import cache_folder
 from testbed.models import make_job_spec, with_corpus
 from testbed.preparing import prepare_with
@@ -112,12 +112,10 @@ def test_replicas_with_local_steps_read_each_row_once_and_share_no_shard(lora: M
     assert set(list_shards(spec, corpus, spec.remaining_batches(0, 13))) < set(list_remaining_shards(spec, corpus, 13))
 
 
-def test_a_corpus_with_shards_is_priced_as_full_rows_and_serves_only_next_token_prediction(lora: ModelSection) -> None:
+def test_a_corpus_with_shards_is_priced_as_full_rows(lora: ModelSection) -> None:
     spec, corpus = prepare_corpus(lora, validation=0)
     with pytest.raises(ConfigError, match="states 7"):
         require_true_lengths(replace(spec, data=replace(spec.data, mean_length=7)), corpus)
-    with pytest.raises(SpecError, match="23 shards"):
-        replace(spec, training=replace(spec.training, objective="dpo")).checked()
 
 
 @pytest.mark.slow

@@ -72,22 +72,22 @@ def test_chats_with_the_same_greeting_are_different_conversations() -> None:
 
 
 def test_beginnings_and_continuations_of_validation_chats_are_not_trained_on() -> None:
-    prepared = run([conversation(0, 1), conversation(0, 3), conversation(1)], validation=[conversation(0, 2)])
-    assert words_by_split(prepared) == ({"chat1"}, {"chat0"})
+    rows = [conversation(0, 1), conversation(0, 3), conversation(1), conversation(2)]
+    prepared = run(rows, validation=[conversation(0, 2)])
+    assert words_by_split(prepared) == ({"chat1", "chat2"}, {"chat0"})
     assert "Dropped row 1 of the list and 1 more: also in the validation set." in report_text(prepared)
 
 
 @pytest.mark.parametrize(
     ("files", "train", "validation", "unused"),
     [
-        (["train", "test"], [0], [1], []),
         (["train", "valid", "test"], [0], [1], [2]),
-        (["data", "my_testSet"], [0], [1], []),
+        (["data", "val", "my_testSet"], [0], [1], [2]),
         (["train-00000-of-00002", "train-00001-of-00002", "dev-00000", "all"], [0, 1], [2], [3]),
-        (["train/a", "train/test_of_strength", "eval/a"], [0, 1], [2], []),
+        (["train/a", "train/test_of_strength", "dev/a", "eval/a"], [0, 1], [2], [3]),
         (["training_data", "training_data_val"], [0], [1], []),
-        (["training/train", "training/test"], [0], [1], []),
-        (["data", "evals/a"], [0], [1], []),
+        (["training/train", "training/dev", "training/test"], [0], [1], [2]),
+        (["data", "dev", "evals/a"], [0], [1], [2]),
         (["sft_train", "held_out"], [0], [1], []),
         (["contest", "latest", "val"], [0, 1], [2], []),
     ],
@@ -119,21 +119,21 @@ def test_a_test_file_is_not_trained_on_when_other_data_is_validation() -> None:
         run("d")
 
 
-def test_a_test_file_without_answers_is_named() -> None:
+def test_a_validation_file_without_answers_is_named() -> None:
     write("d/train.jsonl", jsonl(rows_about("train")))
-    write("d/test.jsonl", jsonl([{"prompt": "q", "completion": None}]))
+    write("d/dev.jsonl", jsonl([{"prompt": "q", "completion": None}]))
     prepared = run("d")
     assert words_by_split(prepared) == ({"train"}, {"train"})
-    assert "Left out: no row of d/test.jsonl can be used" in report_text(prepared)
+    assert "Left out: no row of d/dev.jsonl can be used" in report_text(prepared)
 
 
 @pytest.mark.parametrize(
     ("names", "validation"),
     [
-        (["wiki.train", "wiki.test"], 1),
+        (["wiki.train", "wiki.valid"], 1),
         (["story", "valid"], 1),
-        (["story", "test/chapter"], 1),
-        (["train-to-bern", "story", "test"], 2),
+        (["story", "dev/chapter"], 1),
+        (["train-to-bern", "story", "val"], 2),
     ],
 )
 def test_plain_texts_have_splits_too(names: list[str], validation: int) -> None:
@@ -231,10 +231,10 @@ def test_lists_and_data_sets_give_the_corpus_of_the_file() -> None:
 
 
 def test_a_data_set_keeps_its_splits_and_its_transform() -> None:
-    splits = {name: datasets.Dataset.from_list(rows_about(name)) for name in ("train_sft", "test_sft")}
+    splits = {name: datasets.Dataset.from_list(rows_about(name)) for name in ("train_sft", "val_sft")}
     both = datasets.DatasetDict(splits)
     both.save_to_disk("saved")
-    assert words_by_split(run(both)) == words_by_split(run("saved")) == ({"train_sft"}, {"test_sft"})
+    assert words_by_split(run(both)) == words_by_split(run("saved")) == ({"train_sft"}, {"val_sft"})
     changed = splits["train_sft"].with_transform(lambda batch: {**batch, "completion": ["#new"] * len(batch["prompt"])})
     assert words_by_split(run(changed))[0] == {"new"}
 

@@ -17,6 +17,7 @@ from tests.unit.train.data.support import (
     marked_texts,
     prepare_rows,
     report_text,
+    split_answers,
     system,
     unpack_tokens,
     user,
@@ -103,11 +104,6 @@ def reference_answers(family: str, row: dict[str, Any]) -> list[tuple[list[int],
     return answers
 
 
-def split_answers(ids: list[int], mask: list[Any]) -> list[tuple[list[int], list[int]]]:
-    starts = [index for index in range(1, len(ids)) if mask[index] and not mask[index - 1]]
-    return [(ids[:start], ids[start : [*map(bool, mask), False].index(False, start)]) for start in starts]
-
-
 @pytest.mark.parametrize("chat", CHATS)
 @pytest.mark.parametrize("family", MARKED_TEMPLATES)
 def test_each_answer_has_the_prompt_and_the_mask_of_apply_chat_template(family: str, chat: str) -> None:
@@ -118,7 +114,16 @@ def test_each_answer_has_the_prompt_and_the_mask_of_apply_chat_template(family: 
         return
     documents = unpack_tokens(prepare_rows([CHATS[chat]], family).corpus.train)
     answers = [answer for ids, learned in documents for answer in split_answers(ids, learned)]
-    assert sorted(answers) == sorted(reference_answers(family, CHATS[chat]))
+    references = reference_answers(family, CHATS[chat])
+    tokenizer = get_tokenizer(family)
+    if family == "llama3" or (family, chat) == ("smollm2", "white space and other scripts"):
+        # Here the answer changes the prompt's last tokens in the reference. Training keeps those of inference.
+        texts = [sorted(tokenizer.decode(prompt + answer) for prompt, answer in side) for side in (answers, references)]
+        assert texts[0] == texts[1]
+        generation_prompt = tokenizer.apply_chat_template([user("q")], add_generation_prompt=True)["input_ids"]
+        assert all(prompt[-4:] == generation_prompt[-4:] for prompt, _ in answers)
+    else:
+        assert sorted(answers) == sorted(references)
 
 
 @pytest.mark.parametrize(("family", "count"), [("smollm2", 1), ("llama3", 1), ("mistral", 1), ("qwen3", 3)])
@@ -194,7 +199,7 @@ def test_a_template_that_loses_a_part_is_refused(template: str | None, chat: str
 @pytest.mark.parametrize(
     ("template", "wanted"),
     [
-        (loop("{{ m.content }}", prompt="a:<think>"), "u:q<|im_end|>a:«b<|im_end|>»"),
+        (loop("{{ m.content }}", prompt="a:<think>"), "u:q<|im_end|>a:<think>«</think>b<|im_end|>»"),
         (
             loop("{{ m.content }}") + "{{ '\n<|endoftext|>' if not add_generation_prompt }}",
             "u:q<|im_end|>a:«b<|im_end|>»",

@@ -20,7 +20,7 @@ from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import encode_files
-from tests.unit.train.data.support import assistant, jsonl, prepare_rows, report_text, unpack_tokens, user, write
+from tests.unit.train.data.support import assistant, jsonl, user, write
 from tests.unit.train.data.templates import get_tokenizer
 
 CHAT = "<|im_start|>user\nq<|im_end|>\n<|im_start|>assistant\na<|im_end|>\n"
@@ -155,9 +155,3 @@ def test_a_formatted_text_keeps_its_special_tokens() -> None:
     assert "begins with a special token" in remarks
     assert show([{"text": "<|user|>q</s><|assistant|>a"}], "mistral")[0][0].count("«</s>»") == 2
     assert show([{"segments": [{"text": "a<pad>b", "label": True}]}]) == (["a«<pad>»b«<|im_end|>»"], "")
-
-
-def test_a_pair_of_texts_may_quote_a_special_token() -> None:
-    prepared = prepare_rows([{"chosen": "Say <pad> a", "rejected": "Say <pad> b"}], pairs=True, validation=0)
-    assert all(get_tokenizer("smollm2").pad_token_id not in ids for ids, _ in unpack_tokens(prepared.corpus.train))
-    assert "quotes <pad>" in report_text(prepared)

@@ -53,12 +53,9 @@ def test_a_number_that_is_no_share_is_named(validation: Any) -> None:
 
 
 @pytest.mark.parametrize("validation", [0, "0"])
-@pytest.mark.parametrize(
-    ("rows", "pairs"),
-    [(FACTS, False), ([{"text": "One text."}], False), ([{"prompt": "a", "chosen": "b", "rejected": "c"}], True)],
-)
-def test_everything_can_be_trained_on(rows: list[Any], pairs: bool, validation: Any) -> None:
-    prepared = run(rows, validation=validation, pairs=pairs)
+@pytest.mark.parametrize("rows", [FACTS, [{"text": "One text."}]])
+def test_everything_can_be_trained_on(rows: list[Any], validation: Any) -> None:
+    prepared = run(rows, validation=validation)
     data, seq_len = prepared.corpus.to_bytes(), prepared.corpus.seq_len
     corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=len(TOKENIZER))
     assert len(corpus.train) == len(rows)

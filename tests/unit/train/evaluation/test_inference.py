@@ -20,8 +20,14 @@ from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaTokenizer
 
 from sentinel_market import UserError, evaluate, generate, resume, tune
+from sentinel_market.estimates.memory import PROGRAM_BYTES
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from testbed.models import ALL_CONFIGS, write_model, write_peft_adapter
+from sentinel_market.train.evaluation import generation
+from sentinel_market.train.evaluation.generation import Completion, TextGenerator
+from sentinel_market.train.evaluation.run_format import apply_prompt_template, choose_column_map
+from sentinel_market.train.options import TrainOptions
+from sentinel_market.train.output.record import RunSources, read_record
+from testbed.models import ALL_CONFIGS, write_model
 from tests.support.command_line import CommandLine
 from tests.support.own_tokenizers import train_tokenizer
 from tests.unit.submitter.support import write_rows
@@ -32,13 +38,13 @@ TEMPLATE = (
 )
 TEXTS = [{"text": f"The number {number} is here. " * number} for number in range(1, 9)]
 CHATS = [{"prompt": f"Say {number}.", "completion": str(number) * number} for number in range(1, 9)]
-PAIRS = [{"prompt": f"Say {number}.", "chosen": str(number), "rejected": "no" * number} for number in range(1, 9)]
+OWN_COLUMNS = [{"number": number, "digits": str(number) * number} for number in range(1, 9)]
 SEQ_LEN = 64
 
 
 @pytest.fixture(scope="module", autouse=True)
 def sentinel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandLine]:
-    """Work in a folder with the model `base`, and its results `full` and `adapter`."""
+    """Work in a folder with the model `base`, and its results `full`, `adapter` and `mapped`."""
     folder = tmp_path_factory.mktemp("inference")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
@@ -52,11 +58,13 @@ def sentinel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandLine]:
         tune("base", TEXTS, out="full", method="full", save_steps=2, **options)
         # The system message becomes part of the result's template.
         tune("base", [row | {"system": "Obey."} for row in CHATS], out="adapter", **options)
+        templates = {"prompt": "Say {number}.", "map": "completion=digits", "metrics": ["exact"], "max_tokens": 2}
+        tune("base", OWN_COLUMNS, out="mapped", **options | templates | {"validation": OWN_COLUMNS[:1]})
         yield CommandLine(folder / "home")
 
 
 @torch.no_grad()
-def plain_losses(name: str, rows: list[dict[str, str]]) -> torch.Tensor:
+def plain_losses(name: str, rows: list[dict[str, str]], seq_len: int = SEQ_LEN) -> torch.Tensor:
     """Return the loss of each target token, without any of our code."""
     tokenizer: Any = AutoTokenizer.from_pretrained(name)
     model: Any = AutoModelForCausalLM.from_pretrained("base" if name == "adapter" else name, dtype=torch.float32)
@@ -71,8 +79,8 @@ def plain_losses(name: str, rows: list[dict[str, str]]) -> torch.Tensor:
             chat = [{"role": "user", "content": row["prompt"]}, {"role": "assistant", "content": row["completion"]}]
             ids = tokenizer.apply_chat_template(chat)["input_ids"]
             num_masked = len(tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True)["input_ids"]) - 1
-        for start in range(0, len(ids) - 1, SEQ_LEN):
-            chunk = torch.tensor(ids[start : start + SEQ_LEN + 1])
+        for start in range(0, len(ids) - 1, seq_len):
+            chunk = torch.tensor(ids[start : start + seq_len + 1])
             logits = model(chunk[None, :-1]).logits[0]
             losses.append(torch.nn.functional.cross_entropy(logits, chunk[1:], reduction="none")[num_masked:])
     return torch.cat(losses).double()
@@ -119,28 +127,19 @@ def test_bits_per_byte_agree_with_transformers(kind: str, sentinel: CommandLine)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", ["sft", "dpo"])
-def test_each_source_of_a_mixture_has_the_validation_curve_of_its_own_rows(
-    objective: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    names = [f"{objective}-digits", f"{objective}-words"]
+def test_each_source_of_a_mixture_has_the_validation_curve_of_its_own_rows(capsys: pytest.CaptureFixture[str]) -> None:
+    names = ["sft-digits", "sft-words"]
     for name, word, count in zip(names, ("1234567", "one two three "), (3, 7), strict=True):
         rows = [{"prompt": f"{name} {number}", "completion": word * (1 + number % 2)} for number in range(2 * count)]
-        if objective == "dpo":
-            rows = [{"prompt": row["prompt"][4:], "chosen": row["completion"][:15], "rejected": "no"} for row in rows]
         Path(name).mkdir()
         for split, part in (("train", rows[:count]), ("validation", rows[count:])):
             Path(name, f"{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in part))
     options = {"steps": 2, "batch_size": 2, "learning_rate": 0.01, "seq_len": 128, "eval_sequences": 64}
 
-    result = tune("base", names, out=f"{objective}-mixed", objective=objective, **options)
+    result = tune("base", names, out="mixed", **options)
 
     point = result.record.validation_after
-    if objective == "sft":
-        expected = [evaluate(result.folder, name).loss for name in names]
-        assert point.source_losses == pytest.approx(expected, abs=1e-4)
-    else:
-        assert point.loss == pytest.approx(0.3 * point.source_losses[0] + 0.7 * point.source_losses[1])
+    assert point.source_losses == pytest.approx([evaluate(result.folder, name).loss for name in names], abs=1e-4)
     *_, last_row = csv.DictReader((result.folder / "loss.csv").read_text().splitlines())
     assert [float(last_row[f"eval/source_{number}/loss"]) for number in (1, 2)] == pytest.approx(point.source_losses)
     output = capsys.readouterr().out
@@ -172,29 +171,119 @@ def test_a_limit_stops_the_reading() -> None:
     assert "only the first 3 rows" in str(result)
 
 
-@pytest.mark.slow
-def test_metrics_score_the_answers_of_generate() -> None:
-    answers = []
-
-    def is_first(completions: list[str], prompts: list[str], **_: object) -> list[float]:
-        answers[:] = completions
-        return [float("1" in prompt) for prompt in prompts]
-
-    result = evaluate("adapter", CHATS, metrics=[is_first], max_tokens=3)
-    assert result.metrics == {"is_first": 1 / 8}
-    assert result.loss is None
-    assert answers[0] == generate("adapter", "Say 1.", max_tokens=3).text
-
-
 def test_the_command_reads_the_validation_split_and_reports_dropped_rows(sentinel: CommandLine, tmp_path: Path) -> None:
     write_rows(tmp_path / "train.jsonl", TEXTS)
-    write_rows(tmp_path / "test.jsonl", [*CHATS, {"prompt": "long " * 20, "completion": "1"}])
+    write_rows(tmp_path / "test.jsonl", [*CHATS, {"prompt": "long " * 30, "completion": "1"}])
     loss = evaluate("adapter", CHATS).loss
     assert sentinel.json("evaluate", "adapter", tmp_path, "--tokens", "1K")["loss"] == loss
     output = sentinel("evaluate", "adapter", tmp_path).stdout
     assert f"{loss:.4f}" in output
     assert "row 9 " in output
-    assert "8 of 9 rows" in output
+    assert "8 of 9 rows: only 44 of 46 tokens" in output
+    assert "Only the test split" in output
+
+
+LONG_ANSWER = {"prompt": "Say more.", "completion": "more " * 18}
+LONG_PROMPT = {"prompt": "long " * 18, "completion": "1"}
+
+
+def test_the_loss_covers_examples_that_are_longer_than_those_of_the_run() -> None:
+    rows = [CHATS[0], LONG_ANSWER, LONG_PROMPT]
+    losses = plain_losses("adapter", rows, seq_len=128)
+    result = evaluate("adapter", rows)
+    assert result.tokens == len(losses)
+    assert result.loss == pytest.approx(losses.mean().item(), abs=1e-4)
+    assert (result.scored_rows, result.skipped_tokens) == ({"loss": 3}, 0)
+
+
+def test_a_truncated_example_is_counted_beside_the_loss(sentinel: CommandLine) -> None:
+    rows = [CHATS[0], LONG_ANSWER]
+    total = len(plain_losses("adapter", rows, seq_len=128))
+    command = ("evaluate", "adapter", write_rows(Path("long.jsonl"), rows), "--seq-len", SEQ_LEN)
+    result = sentinel.json(*command)
+    assert f"on 2 of 2 rows: only {result['tokens']} of {total} tokens" in sentinel(*command).stdout
+    assert result["skipped_tokens"] == total - result["tokens"]
+
+
+def test_an_example_that_would_not_fit_the_memory_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = read_record(Path("adapter")).model
+    needed = generation.plan_generation(model, [SEQ_LEN], 0, device="cpu", precision="fp32").device_bytes
+    monkeypatch.setattr(generation, "free_memory", lambda: needed - PROGRAM_BYTES)
+    result = evaluate("adapter", [LONG_ANSWER])
+    assert result.seq_len == SEQ_LEN
+    assert result.skipped_tokens > 0
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [
+        (OWN_COLUMNS, {}),
+        (CHATS, {}),
+        ([{"number": row["number"], "reply": row["digits"]} for row in OWN_COLUMNS], {"completion": "{reply}"}),
+        (
+            [{"ask": row["prompt"], "digits": row["completion"], "number": 0} for row in CHATS],
+            {"map": "prompt=ask,completion=digits"},
+        ),
+    ],
+    ids=["as in the run", "standard columns", "own template", "own map"],
+)
+def test_the_columns_are_read_as_in_the_run_unless_the_data_or_the_user_differs(
+    rows: list[dict[str, Any]], options: dict[str, str]
+) -> None:
+    expected = evaluate("mapped", CHATS, map="prompt=prompt,completion=completion")
+    result = evaluate("mapped", rows, **options)
+    assert (result.loss, result.tokens) == (expected.loss, expected.tokens)
+
+
+def test_the_options_of_a_run_cannot_steer_the_terminal() -> None:
+    _, (note,) = choose_column_map(CHATS, TrainOptions(), RunSources(prompt="\x1b[2J{prompt}"))
+    assert "[2J{prompt}" in note
+    assert "\x1b" not in note
+
+
+def test_metrics_take_the_limit_of_the_run_and_count_the_answers_that_it_cuts_off() -> None:
+    result = evaluate("mapped", OWN_COLUMNS, metrics=["exact"])
+    assert result.cut_off == {"exact": 8}
+    for fact in ("--map completion=digits --prompt 'Say {number}.'", "at most 2 tokens", "rows; the token limit cut"):
+        assert fact in str(result)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "message"), [("7", "Say 7."), ("Say 7.", "Say 7."), ([{"role": "user", "content": "7"}], "7")]
+)
+def test_a_plain_prompt_gets_the_template_of_the_run_once(prompt: Any, message: str) -> None:
+    with mock.patch.object(TextGenerator, "generate", autospec=True, side_effect=TextGenerator.generate) as spy:
+        generate("mapped", prompt, max_tokens=1)
+    generator, (tokens,), *_ = spy.call_args.args
+    assert generator.encoder.decode(tokens).startswith(f"user:{message}<")
+
+
+@pytest.mark.parametrize(
+    ("template", "prompt", "expected", "warns"),
+    [
+        ("{text}", "a", "a", False),
+        (r"{{Q}} {text}\nA:", "a", "{Q} a\nA:", False),
+        ("Q: {text}", "Is Q: a label?", "Q: Is Q: a label?", False),
+        ("{story} Q: {question}", "Once. Q: When?", "Once. Q: When?", False),
+        ("{story} Q: {question}", "When?", "When?", True),
+    ],
+)
+def test_only_a_template_of_one_column_is_filled(
+    template: str, prompt: str, expected: str, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert apply_prompt_template(prompt, RunSources(prompt=template)) == expected
+    assert (template in caplog.text) == warns
+
+
+@pytest.mark.slow
+def test_the_generation_config_of_a_result_chooses_no_decoding_and_runs_no_code() -> None:
+    folder = Path(shutil.copytree("full", "hostile"))
+    settings = {"num_beams": 3, "penalty_alpha": 0.6, "top_k": 4, "dola_layers": "high", "repetition_penalty": 9.0}
+    (folder / "generation_config.json").write_text(json.dumps(settings))
+    (folder / "custom_generate").mkdir()
+    (folder / "custom_generate" / "generate.py").write_text("raise SystemExit('The code has run.')")
+    options: dict[str, Any] = {"max_tokens": 12, "temperature": 0}
+    assert generate(folder, "The", **options) == generate("full", "The", **options)
 
 
 @pytest.mark.parametrize(
@@ -251,8 +340,8 @@ def test_resume_on_the_command_line_names_both_meanings(sentinel: CommandLine) -
 def test_arguments_of_the_wrong_type_get_a_sentence() -> None:
     with pytest.raises(UserError, match="is a list of sources"):
         evaluate("full", ["a.txt", "b.txt"])
-    with pytest.raises(UserError, match="the temperature is '1'"):
-        generate("full", "The", temperature="1", tools=None)
+    with pytest.raises(UserError, match="temperature"):
+        generate("full", "The", temperature="1")
     with pytest.raises(UserError, match="report_to is None"):
         resume("full", report_to=None)
 
@@ -267,26 +356,29 @@ def sorted_labels(count: int) -> list[dict[str, str]]:
     return [{"prompt": str(row), "completion": "low" if row < count / 2 else "high"} for row in range(count)]
 
 
-def always_low(completion: list[str], **_: object) -> list[float]:
-    """Return the accuracy of a model that always says "low"."""
-    return [float(label == "low") for label in completion]
+@pytest.fixture
+def always_low(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each answer "low"."""
+    completion = Completion(text="low", answer="low", reasoning="", finished=False, tokens=())
+    monkeypatch.setattr(TextGenerator, "_read_completion", lambda *_: completion)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["metrics", "rewards"])
-def test_all_rows_of_sorted_labels_are_scored_with_progress(option: str, capsys: pytest.CaptureFixture[str]) -> None:
-    result = evaluate("base", sorted_labels(1100), max_tokens=1, **{option: [always_low]})
-    assert result.metrics["always_low"] == 0.5
+@pytest.mark.usefixtures("always_low")
+def test_all_rows_of_sorted_labels_are_scored_with_progress(capsys: pytest.CaptureFixture[str]) -> None:
+    result = evaluate("base", sorted_labels(1100), max_tokens=1, metrics=["exact"])
+    assert result.metrics["exact"] == 0.5
     assert "1,100 of 1,100 rows" in str(result)
     assert "/1,100 answers" in capsys.readouterr().err
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("always_low")
 def test_a_limit_takes_a_seeded_sample_and_says_so(sentinel: CommandLine) -> None:
     write_rows(Path("sorted.jsonl"), sorted_labels(400))
-    options: dict[str, Any] = {"metrics": [always_low], "metric_examples": 200, "max_tokens": 1}
+    options: dict[str, Any] = {"metrics": ["exact"], "metric_examples": 200, "max_tokens": 1}
     result = evaluate("base", "sorted.jsonl", **options)
-    assert 0.4 < result.metrics["always_low"] < 0.6
+    assert 0.4 < result.metrics["exact"] < 0.6
     assert "on 200 of 400 rows" in str(result)
     command = ("evaluate", "base", "sorted.jsonl", "--metric-examples", 5)
     sample = sentinel.json(*command)
@@ -297,19 +389,18 @@ def test_a_limit_takes_a_seeded_sample_and_says_so(sentinel: CommandLine) -> Non
 
 @pytest.mark.slow
 def test_no_row_is_left_unscored_in_silence() -> None:
-    def skips_first(prompts: list[str], **_: object) -> list[float | None]:
-        return [None if prompt == "Say 1." else 1.0 for prompt in prompts]
-
     turn = [{"role": "user", "content": "Hi."}, {"role": "assistant", "content": "Hello."}]
     rows = [*CHATS, {"prompt": "long " * 50, "completion": "1"}, TEXTS[0], {"messages": turn * 2}]
-    report = str(evaluate("base", rows, metrics=[skips_first], max_tokens=1))
-    for fact in ("on 8 of 11 rows", "row 9 ", "row 10 ", "only the first answer", "9 of 9 answers were cut off"):
-        assert fact in report
+    result = evaluate("base", rows, metrics=["number", "exact"], max_tokens=1)
+    assert (result.cut_off, result.skipped_answers) == ({"number": 8, "exact": 9}, 1)
+    for fact in ("row 9 ", "row 10 ", "on 8 of 11 rows, without 1 later answer in chats; the token limit cut off 8"):
+        assert fact in str(result)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("always_low")
 def test_a_run_scores_all_validation_examples() -> None:
-    result = tune("base", CHATS, out="all", steps=1, validation=sorted_labels(1100), metrics=[always_low], max_tokens=1)
+    result = tune("base", CHATS, out="all", steps=1, validation=sorted_labels(1100), metrics=["exact"], max_tokens=1)
     (metric,) = result.record.metrics
     assert (metric.examples, metric.after) == (1100, 0.5)
 
@@ -319,75 +410,13 @@ def test_a_result_says_which_part_of_the_validation_data_was_measured(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sentinel_market.train.data.reading.MAX_VALIDATION_TOKENS", 40 * 64)
-    options: dict[str, Any] = {"metrics": [always_low], "metric_examples": 20, "eval_sequences": 4, "max_tokens": 1}
+    options: dict[str, Any] = {"metrics": ["exact"], "metric_examples": 20, "eval_sequences": 4, "max_tokens": 1}
     tune("base", CHATS, out="part", steps=1, seq_len=32, validation=sorted_labels(50), **options)
     for text in (capsys.readouterr().out, Path("part/README.md").read_text()):
         assert "20 of 40 validation examples" in text
-        assert "4 of 40 sequences, which are only the beginning" in text
-        assert "cut off 20" in text
+        assert "4 of 40 sequences from the beginning" in " ".join(text.split())
+        assert "cut off 20 answers before and 20 after" in text
     assert json.loads(Path("part/run.json").read_text())["metrics"][0]["total_examples"] == 40
-
-
-@pytest.mark.slow
-def test_pairs_get_the_metrics_of_trl(tmp_path: Path) -> None:
-    from datasets import Dataset
-    from trl import DPOConfig, DPOTrainer
-
-    roles = {"prompt": "user", "chosen": "assistant", "rejected": "assistant"}
-    rows = []
-    for pair in PAIRS:
-        rows.append({column: [{"role": role, "content": pair[column]}] for column, role in roles.items()})
-    tune("base", rows, out="dpo", objective="dpo", beta=0.3, steps=3, learning_rate=0.01, validation=0)
-    rows[0]["chosen"], rows[0]["rejected"] = rows[0]["rejected"], rows[0]["chosen"]
-    trainer = DPOTrainer(
-        PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("base"), "dpo").merge_and_unload(),
-        ref_model=AutoModelForCausalLM.from_pretrained("base"),
-        args=DPOConfig(output_dir=str(tmp_path), beta=0.3, use_cpu=True, bf16=False, disable_tqdm=True),
-        train_dataset=Dataset.from_list(rows),
-        eval_dataset=Dataset.from_list(rows),
-        processing_class=AutoTokenizer.from_pretrained("dpo"),
-    )
-    trainer.evaluate()
-    expected = trainer.state.log_history[-1]
-
-    result = evaluate("dpo", rows)
-
-    assert len(result.metrics) == 6
-    assert result.metrics == pytest.approx({name: expected[f"eval_{name}"] for name in result.metrics}, abs=1e-4)
-    assert result.loss == pytest.approx(expected["eval_loss"], abs=1e-4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("merge", [False, True])
-def test_pairs_are_measured_against_the_adapter_from_which_dpo_started(tmp_path: Path, merge: bool) -> None:
-    start = tmp_path / "start"
-    write_peft_adapter(start, Path("base"))
-    options: dict[str, Any] = {"objective": "dpo", "steps": 2, "learning_rate": 0.01, "merge": merge}
-    folder = tune("base", PAIRS[2:], out=tmp_path / "out", adapter=str(start), validation=PAIRS[:2], **options).folder
-    *_, curves = csv.DictReader((folder / "loss.csv").read_text().splitlines())
-    metrics = evaluate(folder, PAIRS[:2]).metrics
-    for name in ("rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies"):
-        assert float(curves[f"eval/{name}"]) == pytest.approx(metrics[name], abs=1e-4)
-        assert curves[f"train/{name}"]
-
-    write_peft_adapter(start, Path("base"))
-    with pytest.raises(UserError, match="start, has changed"):
-        evaluate(folder, PAIRS)
-    shutil.rmtree(start)
-    with pytest.raises(UserError, match="start, is not on this machine"):
-        evaluate(folder, PAIRS)
-
-
-@pytest.mark.slow
-def test_any_model_is_measured_on_pairs() -> None:
-    base = evaluate("base", [*PAIRS, PAIRS[0] | {"rejected": "long " * 50}])
-    assert (base.rows, base.scored_rows) == (9, {"logps/chosen": 8, "logps/rejected": 8})
-    full = evaluate("full", PAIRS).metrics
-    assert full["rewards/chosen"] == pytest.approx(0.1 * (full["logps/chosen"] - base.metrics["logps/chosen"]))
-    swapped = evaluate("base", PAIRS, map="chosen=rejected,rejected=chosen")
-    assert swapped.metrics["logps/rejected"] == base.metrics["logps/chosen"]
-    assert evaluate("base", PAIRS, map="prompt=prompt,completion=chosen").tokens == 16
-    assert evaluate("base", PAIRS, metrics=["number"], max_tokens=1).scored_rows == {"number": 8}
 
 
 @pytest.mark.slow
@@ -430,22 +459,14 @@ def test_a_mistyped_chat_is_not_answered(sentinel: CommandLine, text: str) -> No
     assert "the prompt" in sentinel("generate", "adapter", text, "--max-tokens", 1, code=2).output
 
 
-def test_a_repeated_reward_counts_twice_as_in_training() -> None:
-    def one(completions: list[str], **_: object) -> list[float]:
-        return [1.0] * len(completions)
-
-    assert evaluate("adapter", CHATS[:1], rewards=[one, one], max_tokens=1).metrics["reward"] == 2
-
-
 def test_a_limit_above_the_usable_rows_claims_no_sample() -> None:
     rows = [*CHATS[:4], *[{"prompt": "Say nothing.", "completion": ""}] * 2]
     assert "sample" not in str(evaluate("adapter", rows, metric_examples=5))
 
 
-@pytest.mark.parametrize("row", [CHATS[0], PAIRS[0]])
-def test_nobody_is_told_to_raise_the_length_beyond_the_context(row: dict[str, str]) -> None:
+def test_nobody_is_told_to_raise_the_length_beyond_the_context() -> None:
     with pytest.raises(UserError, match="the model reads no more"):
-        evaluate("adapter", [row | {"prompt": "x" * 200}], seq_len=1000)
+        evaluate("adapter", [CHATS[0] | {"prompt": "x" * 200}], seq_len=1000)
 
 
 def test_evaluate_recognizes_an_unfinished_run(tmp_path: Path) -> None:

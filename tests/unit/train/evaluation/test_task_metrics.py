@@ -54,10 +54,20 @@ def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pyte
     assert metric.before == 0
     assert metric.after == 1
     assert metric.majority == 1
+    assert "cut off 4 answers before and 0 after" in str(metric)
     assert find_changes(first) == []
     samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
     assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
 
-    with_reference, without_reference = resume(first, out=second, steps=1, metrics=["exact", "length"]).record.metrics
+    metrics = ["exact", "contains text=ok"]
+    with_reference, without_reference = resume(first, out=second, steps=1, metrics=metrics).record.metrics
     assert with_reference.before == 1
     assert without_reference.majority == 0
+
+
+def test_the_later_answers_of_chats_count_as_not_scored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    turn = [{"role": "user", "content": "Hi."}, {"role": "assistant", "content": "Hello."}]
+    options: dict[str, Any] = {"steps": 1, "seq_len": 128, "metrics": ["exact"], "max_tokens": 1}
+    result = tune(tiny_model(), ROWS, out=tmp_path / "out", validation=[{"messages": turn * 3}], **options)
+    assert "on 1 of 3 validation examples" in str(result.record.metrics[0])

@@ -6,14 +6,11 @@ import json
 import shutil
 import sys
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from sentinel_market.engine.config.rewards import Reward
-from sentinel_market.engine.config.spec import SamplingSection
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -45,9 +42,6 @@ def test_points_reach_both_trackers_and_are_not_repeated(
     import wandb
 
     monkeypatch.setenv("WANDB_MODE", "offline")
-    reward = Reward(kind="python", file="judge.py", function="f")
-    sampling = SamplingSection(max_tokens=1, stop_tokens=(0,), rewards=(reward,))
-    spec = replace(spec, training=replace(spec.training, objective="grpo", sampling=sampling))
     with closing(CurveReporter(["tensorboard", "wandb"], spec, run_name="mine")) as curves:
         curves.report({("train/loss", 1): 3.0, ("train/loss", 2): 2.0})
         curves.report({("train/loss", 1): 3.0, ("train/loss", 2): 2.0, ("eval/loss", 0): 4.125})
@@ -57,7 +51,7 @@ def test_points_reach_both_trackers_and_are_not_repeated(
     assert [(point.step, point.value) for point in events.Scalars("train/loss")] == [(1, 3.0), (2, 2.0)]
     assert [(point.step, point.value) for point in events.Scalars("eval/loss")] == [(0, 4.125)]
     (run,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
-    assert all(part in run.read_bytes() for part in (b"train/loss", b"eval/loss", b"4.125", b"judge.py"))
+    assert all(part in run.read_bytes() for part in (b"train/loss", b"eval/loss", b"4.125", b"learning_rate"))
 
 
 def test_a_tracker_fails_only_before_the_start(spec: JobSpec, caplog: pytest.LogCaptureFixture) -> None:

@@ -29,6 +29,7 @@ def test_steps_count_from_1_and_from_the_base_model(steps_before: int, lora: Mod
         "train/num_tokens",
         "eval/loss",
         "eval/perplexity",
+        "eval/num_sequences",
     ]
     assert [(int(row["step"]), row["train/loss"], row["eval/loss"]) for row in rows] == [
         (steps_before, "", "9"),
@@ -40,14 +41,13 @@ def test_steps_count_from_1_and_from_the_base_model(steps_before: int, lora: Mod
 def test_tokens_go_on_in_a_run_with_another_batch_and_length(lora: ModelSection) -> None:
     first = make_job_spec(replace(lora, seq_len=16), replicas=2, batch_size=4)
     second = make_job_spec(replace(lora, seq_len=32), batch_size=3)
-    second = replace(second, start=first.checkpoint_after((3, 2), "a" * 64), data=replace(second.data, mean_length=30))
+    second = replace(second, start=first.checkpoint_after((3, 2), "a" * 64), data=replace(second.data, mean_tokens=30))
     assert read_curves(second, {1: {}}, [])["train/num_tokens", 7] == 5 * 4 * 16 + 2 * 3 * 30
 
 
-def test_only_a_cross_entropy_has_a_perplexity_and_it_never_overflows(lora: ModelSection) -> None:
+def test_a_perplexity_never_overflows(lora: ModelSection) -> None:
     metrics = {0: {"loss": math.log(20)}, 1: {"loss": 9e9}}
     curves = read_curves(make_job_spec(lora), metrics, [ValidationPoint(2, "", math.log(30))])
     assert curves["train/perplexity", 1] == pytest.approx(20)
     assert curves["eval/perplexity", 2] == pytest.approx(30)
     assert math.isfinite(curves["train/perplexity", 2])
-    assert ("train/perplexity", 1) not in read_curves(make_job_spec(lora, objective="dpo"), metrics, [])

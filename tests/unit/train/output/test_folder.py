@@ -44,6 +44,7 @@ from testbed import models
 from testbed.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, make_job_spec
 from testbed.pipeline import padding_mask
 from tests.support.quantized import make_quantized_model
+from tests.support.results import without_card
 
 pytestmark = pytest.mark.slow
 
@@ -375,7 +376,7 @@ def test_a_later_merge_gives_the_files_of_an_immediate_merge(
     results[kind].write(tmp_path / "immediate", merge=True)
     output = CliRunner().invoke(cli, ["model", "merge", str(results[kind].folder), str(tmp_path / "later")])
     assert output.exit_code == 0, output.output
-    assert read_record(tmp_path / "later").files == read_record(tmp_path / "immediate").files
+    assert without_card(read_record(tmp_path / "later")) == without_card(read_record(tmp_path / "immediate"))
     assert find_changes(tmp_path / "later") == find_changes(results[kind].folder) == []
 
 

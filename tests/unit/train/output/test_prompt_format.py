@@ -25,7 +25,6 @@ pytestmark = pytest.mark.slow
 
 OFF, ON = {"enable_thinking": False}, {"enable_thinking": True}
 QUICK_MODES = ("qwen3 off", "qwen3.5 on", "qwen3.5 off by default", "gpt-oss high")
-GRPO = {"objective": "grpo", "rewards": ["exact"], "group_size": 2, "batch_size": 2}
 
 
 @pytest.fixture(autouse=True)
@@ -74,9 +73,7 @@ def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
     template, arguments, reasoning = MODES[mode]
     tokenizer = write_base(template)
     row, validation = make_rows(arguments, reasoning, numbers=range(2))
-    pair = {name: row[name] for name in ("system", "prompt", "chat_template_kwargs")} | {"chosen": "a", "rejected": "b"}
-    sft, grpo = (plan([row], validation=[validation], metrics=["exact"], **options) for options in ({}, GRPO))
-    dpo = plan([pair], objective="dpo", max_tokens=None)
+    sft = plan([row], validation=[validation], metrics=["exact"])
     folder = train(sft)
 
     prompt, generator = plain_prompt(folder), TextGenerator.from_result(folder)
@@ -86,11 +83,9 @@ def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
         chat, chat_template=dated, add_generation_prompt=True, return_dict=False, **arguments
     )
     assert prompt == generator.prompt(row["prompt"])
-    for planned in (sft, grpo, dpo):
-        assert is_trained_after(planned, prompt)
-        assert planned.source.saved_template == generator.tokenizer.chat_template
-    for planned in (sft, grpo):
-        assert [sample.prompt_tokens for sample in planned.samples] == [generator.prompt(validation["prompt"])]
+    assert is_trained_after(sft, prompt)
+    assert sft.source.saved_template == generator.tokenizer.chat_template
+    assert [sample.prompt_tokens for sample in sft.samples] == [generator.prompt(validation["prompt"])]
     assert reasoning in tokenizer.decode(token_ids(read_corpus(sft.spec, sft.data).train.tokens[0])[len(prompt) :])
     assert prompt == plain_prompt(folder, enable_thinking=True)  # llama.cpp passes this unasked.
 
@@ -98,14 +93,12 @@ def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
 def test_the_option_sets_an_argument_for_rows_that_have_none() -> None:
     write_base()
     row = {"system": SYSTEM, "prompt": QUESTION["content"], "completion": "red"}
-    planned = plan([row], chat_template="enable_thinking=False", **GRPO)
+    planned = plan([row], chat_template="enable_thinking=False")
     assert is_trained_after(planned, base_prompt(**OFF))
     assert plain_prompt(train(planned), **ON) == base_prompt(**OFF) != base_prompt(**ON)
 
     del row["system"]  # The adapter's template has it.
-    assert is_trained_after(
-        plan([row], adapter="result", chat_template="enable_thinking=true", **GRPO), base_prompt(**ON)
-    )
+    assert is_trained_after(plan([row], adapter="result", chat_template="enable_thinking=true"), base_prompt(**ON))
     with pytest.raises(ConfigError, match="no argument think"):
         plan([row], chat_template="thinks=false")
     with pytest.raises(ConfigError, match="true or false"):  # The template would take it for true.
@@ -122,7 +115,7 @@ def test_a_caller_chooses_among_the_formats_of_mixed_rows() -> None:
 
 def test_a_later_run_keeps_the_format_unless_its_rows_have_their_own() -> None:
     write_base()
-    first = train(plan(make_rows(OFF), **GRPO), "first")
+    first = train(plan(make_rows(OFF)), "first")
     continued = tune.plan_continuation(tune.read_checkpoint(first, load_settings(), best=False), {"steps": 1})
     assert plain_prompt(train(continued)) == base_prompt(**OFF)
 
@@ -149,14 +142,6 @@ def test_a_foreign_adapter_brings_its_template() -> None:
     with pytest.raises(ConfigError, match=r"chat template.*--chat-template"):
         plan(rows, adapter="adapter")
     assert not is_trained_after(plan(rows, adapter="adapter", chat_template="none"), prompt)
-
-
-def test_reasoning_with_thinking_off_is_reported() -> None:
-    write_base()
-    for arguments, is_reported in ((OFF, True), (ON, False)):
-        report = plan(make_rows(arguments, "Hm.")).report
-        assert report is not None
-        assert ("enable_thinking" in " ".join(report.sentences())) == is_reported
 
 
 def test_a_result_warns_of_the_path_in_its_adapter_config(capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,6 +22,8 @@ def run_card(folder: Path) -> torch.Tensor:
     code = (folder / "README.md").read_text().split("```")[1].removeprefix("python")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
+        # On a CPU with these instructions, bitsandbytes would compute in bf16.
+        patch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: False)
         exec(code.replace("max_new_tokens=64", "max_new_tokens=2"), variables)
     return variables["model"].model(TOKENS).logits.detach()
 
@@ -41,7 +43,7 @@ def run_card(folder: Path) -> torch.Tensor:
 def test_the_card_and_the_merge_give_the_trained_model(tmp_path: Path, family: str, kind: str) -> None:
     sample = make_result(tmp_path, family, "lora", False, quantized=kind)
     merged = tmp_path / "merged"
-    merge_result(sample.folder, merged)
+    merge_result(sample.folder, merged, dtype="float32")
     assert find_changes(merged) == []
     # bitsandbytes cannot quantize experts, and the card says so.
     for folder in [merged] if family == "qwen3-moe" else [merged, sample.folder]:

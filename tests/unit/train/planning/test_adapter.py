@@ -1,4 +1,4 @@
-"""A job that starts from an adapter: its first checkpoint, its reference model, and what is refused."""
+"""A job that starts from an adapter: its first checkpoint, and what is refused."""
 
 from __future__ import annotations
 
@@ -14,13 +14,11 @@ from safetensors.torch import load_file, save_file
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import read_corpus, require_valid_reference, train_batch, validation_batch
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
 from sentinel_market.train.planning.adapter import inherit_options, list_warnings
-from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
@@ -28,8 +26,7 @@ from testbed.models import write_model, write_peft_adapter
 from tests.unit.engine.models.test_hub import COMMIT, Hub
 from tests.unit.engine.models.test_hub import hub as hub  # noqa: PLC0414
 from tests.unit.submitter import support
-from tests.unit.submitter.support import chat_rows, write_rows
-from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
+from tests.unit.submitter.support import chat_rows
 from tests.unit.train.output.test_folder import make_result
 
 pytestmark = pytest.mark.slow
@@ -112,23 +109,6 @@ def test_an_adapter_of_the_hub_is_named_by_its_commit(base: Path, hub: Hub, monk
     assert sorted(hub.downloads) == [ADAPTER_CONFIG_FILE, ADAPTER_FILE, "chat_template.jinja", "tokenizer_config.json"]
 
 
-def test_the_data_of_dpo_has_the_adapter_as_its_reference(base: Path, tmp_path: Path) -> None:
-    write_peft_adapter(tmp_path / "adapter", base)
-    quoted = quote(base, tmp_path / "adapter", write_rows(tmp_path / "pairs.jsonl", PAIRS), objective="dpo")
-    spec, corpus = quoted.spec, read_corpus(quoted.spec, quoted.data)
-    require_valid_reference(spec, corpus)
-    assert corpus.reference_adapter is not None
-    weights = Checkpoint.from_bytes(quoted.start_blobs[0], size=len(corpus.reference_adapter)).weights
-    for batch in (train_batch(spec, corpus, 0, 3), validation_batch(spec, corpus)):
-        assert batch.reference_adapter is not None
-        assert torch.equal(batch.reference_adapter, weights)
-    assert rebuild_data(spec, quoted.source).to_bytes() == quoted.data
-
-    for wrong in (weights[:-256], weights.double(), weights / 0):
-        with pytest.raises(ConfigError):
-            require_valid_reference(spec, replace(corpus, reference_adapter=wrong))
-
-
 def test_other_weights_in_the_same_folder_are_another_request(base: Path, tmp_path: Path) -> None:
     fingerprints = set()
     for _ in range(2):
@@ -200,11 +180,11 @@ def test_only_an_own_job_chooses_the_revision_and_a_digest_tells_other_weights(b
     adapter = replace(quoted.adapter, config=config, spec=spec)
 
     assert inherit_options(Options(), adapter, model.name, store).revision is None
-    (warning,) = list_warnings(adapter, model, Options(), untrained_tokens=())
+    (warning,) = list_warnings(adapter, model, Options())
     assert "refs/pr/7" in warning
 
     store.save(spec, quoted.source, quoted.data)
     options = inherit_options(Options(), adapter, model.name, store)
     assert options.revision == COMMIT
-    assert not list_warnings(adapter, replace(model, name="a/mirror"), options, untrained_tokens=())
-    assert list_warnings(adapter, replace(model, digest="e" * 64), options, untrained_tokens=())
+    assert not list_warnings(adapter, replace(model, name="a/mirror"), options)
+    assert list_warnings(adapter, replace(model, digest="e" * 64), options)

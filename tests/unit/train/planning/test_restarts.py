@@ -27,7 +27,6 @@ from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError, DiskError
 from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.settings import load_settings
-from testbed.models import write_model
 from tests.support.command_line import CommandLine
 from tests.support.counted_work import Counts, count_work
 from tests.unit.submitter.support import NETWORK, chat_rows, interrupt, summary_text
@@ -221,15 +220,6 @@ def test_a_dry_run_does_not_count_other_files_beside_tables() -> None:
     FILE.rename("folder/a.jsonl")
     Path("folder/picture.dat").write_bytes(bytes(10**6))
     assert run("folder", dry_run=True, validation=0)[0].report.tokens == pytest.approx(300 * 64, rel=0.05)
-
-
-def test_a_dry_run_refuses_pairs_that_would_not_fit_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"{DATA}.estimate.free_memory", lambda: 10**6)
-    write_model(Path("base"))
-    pairs = [{"prompt": f"{number}?", "chosen": "Yes", "rejected": "No"} for number in range(30)]
-    assert run(pairs, dry_run=True, objective="dpo", data_weights=[1], tokens=10**4)[0].report.is_estimate
-    with pytest.raises(ConfigError, match="of memory"):
-        run(pairs, dry_run=True, objective="dpo", data_weights=[1], tokens=10**6)
 
 
 def test_a_full_disk_names_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import pytest
 from safetensors.torch import load_file
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.output.weights import ADAPTER_FILE, trained_shapes
+from sentinel_market.train.output.weights import ADAPTER_FILE, rename_adapter_tensors, trained_shapes
 from testbed.models import write_model, write_peft_adapter
 from tests.unit.submitter.support import plan
 
@@ -28,8 +28,8 @@ def test_all_linear_adapts_what_peft_does(tmp_path: Path, family: str) -> None:
     expected = load_file(tmp_path / "adapter" / ADAPTER_FILE)
 
     planned = plan(base, target_modules="all-linear", trainable_tokens=())
-    ours = {name.removeprefix("base_model.model.") for name in trained_shapes(planned.spec.model)}
-    assert ours == {name.removeprefix("base_model.model.") for name in expected}
+    model = planned.spec.model
+    assert trained_shapes(model).keys() == rename_adapter_tensors(model, expected).keys()
     assert "all-linear" not in " ".join(planned.warnings)
 
 

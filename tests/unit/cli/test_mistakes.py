@@ -1,0 +1,127 @@
+"""All wrong options of a call are named at once, and before torch is imported."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import sentinel_market
+from sentinel_market import UserError
+from sentinel_market.engine.config.fields import REMOVED, SYNONYMS, get_options
+from sentinel_market.submitter.options import Options
+from sentinel_market.utils.settings import environment_without_settings
+from tests.support.command_line import CommandLine
+
+WITHOUT_TORCH = """
+import sys
+import sentinel_market
+from sentinel_market.cli.main import cli
+
+calls = [
+    "tune('m', 'd', num_train_epochs=1)",
+    "tune('m', 'd', steps=1, tokens=5)",
+    "tune('m', 'd', network=True, budget='much')",
+    "tune(object(), 'd')",
+    "resume('m', steps=0)",
+    "generate('m', 'Hi', temperature=-1)",
+    "evaluate('m', 'd', metrics='math')",
+]
+for call in calls:
+    try:
+        eval("sentinel_market." + call)
+    except sentinel_market.UserError:
+        assert "torch" not in sys.modules, call
+lines = ["tune m d --lr 1", "tune m d --steps 0", "job continue m --steps 0", "generate m p --max-tokens 0"]
+for line in [*lines, "evaluate m d --seq-len 0"]:
+    try:
+        cli.main(line.split())
+    except SystemExit as exit:
+        assert exit.code == 2 and "torch" not in sys.modules, line
+"""
+
+
+@pytest.fixture
+def sentinel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
+    monkeypatch.chdir(tmp_path)
+    return CommandLine(tmp_path / "home")
+
+
+def list_problems(message: str) -> list[str]:
+    return message.split("\n  - ")[1:]
+
+
+@pytest.mark.parametrize("network", [False, True])
+def test_one_call_names_every_wrong_keyword(network: bool) -> None:
+    tune: Any = sentinel_market.tune
+    wrong = {"num_train_epochs": 1, "max_length": 9, "epoch": 1, "lora_rank": 0, "metrics": ["bleu", "rouge"]}
+    with pytest.raises(UserError) as caught:
+        tune(object(), "data", network=network, objective="dpo", beta=0.1, seed=1, **wrong)
+    expected = ["save_pretrained", "use epochs", "use seq_len", "mean epochs", "lora_rank is 0", "bleu", "rouge"]
+    for problem, words in zip(list_problems(str(caught.value)), [*expected, "objective, beta went"], strict=True):
+        assert words in problem
+
+
+@pytest.mark.parametrize(("name", "arguments"), [("resume", []), ("generate", ["Hi"]), ("evaluate", ["data"])])
+def test_the_other_functions_do_the_same(name: str, arguments: list[str]) -> None:
+    with pytest.raises(UserError, match=r"(?s)use max_tokens.*device is 0.*tools went .*TRL"):
+        getattr(sentinel_market, name)("model", *arguments, max_new_tokens=5, device=0, tools=[])
+
+
+def test_all_contradictions_are_named() -> None:
+    with pytest.raises(UserError, match=r"(?s)--tokens 5.*--title.*--compile"):
+        Options(tokens=5, steps=1, title="A run", compile=True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        (
+            "--lr -1 --bf16 --objective=sft --prompt -x --steps many --lora-rank 0",
+            ["--learning-rate", "--precision", "--objective went", "'many'", "lora_rank is 0"],
+        ),
+        ("--steps many --method all", ["'many'", "'all'"]),
+        ("--budget 5 --steps 0 --seed -1", ["--network", "steps is 0", "seed is -1"]),
+    ],
+)
+def test_one_command_names_every_wrong_flag_and_key(sentinel: CommandLine, flags: str, expected: list[str]) -> None:
+    Path("run.toml").write_text("max_steps = 3\nepochs = 0\nbeta = 0.1\n[lora_config]\nr = 8\n")
+    output = sentinel("tune", "m", "d", *flags.split(), "--config", "run.toml", code=2).output
+    in_file = ["[lora_config]", "use steps", "epochs is 0", "in run.toml, beta went"]
+    for problem, words in zip(list_problems(output), expected + in_file, strict=True):
+        assert words in problem
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "tune m d --objective sft",
+        "tune m d --reply-seconds 5",
+        "tune m d --open-tools",
+        "job continue 1 --beta 0.1",
+        "job watch 1 --answer-from folder",
+        "generate m p --row {}",
+        "evaluate m d --temperature 1",
+    ],
+)
+def test_a_flag_that_went_points_to_trl(sentinel: CommandLine, line: str) -> None:
+    (flag,) = (word for word in line.split() if word.startswith("--"))
+    error = sentinel(*line.split(), code=2).output.partition("Error: ")[2]
+    assert error.startswith(f"{flag} went")
+    assert "docs/trl.md" in error
+    assert len(error.splitlines()) == 1
+
+
+def test_no_name_has_two_meanings() -> None:
+    assert not REMOVED & {*get_options(Options), *SYNONYMS}
+
+
+@pytest.mark.slow
+def test_a_mistake_is_reported_before_torch_is_imported(tmp_path: Path) -> None:
+    environment = environment_without_settings() | {"SENTINEL_HOME": str(tmp_path)}
+    command = [sys.executable, "-c", WITHOUT_TORCH]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr

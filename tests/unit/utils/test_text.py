@@ -1,0 +1,9 @@
+"""Untrusted text in messages."""
+
+from __future__ import annotations
+
+from sentinel_market.utils.text import shorten
+
+
+def test_a_shortened_text_cannot_steer_the_terminal() -> None:
+    assert shorten("\x1b[2J\nred").isprintable()
