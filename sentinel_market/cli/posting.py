@@ -22,7 +22,7 @@ from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.submitter.successor import OTHER_MONEY
 from sentinel_market.submitter.tune import post_and_follow, train_on_network
-from sentinel_market.train.output.folder import find_first_folder, find_unused_folder, require_empty_folder
+from sentinel_market.train.output.folder import find_numbering_base, find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, lacks_optimizer_state, require_outputs
 from sentinel_market.utils.errors import ConfigError
@@ -77,7 +77,7 @@ def continue_pool(
         pool = client.pool(number)
         plan = pool.plan_successor(after=after, best=best, approval=approval, **given)
         first_folder = JobStore(context.settings.data_dir).read_folder(get_job(client.chain, after).id)
-        default = find_first_folder(first_folder) if first_folder else Path(plan.spec.name)
+        default = find_numbering_base(first_folder) if first_folder else Path(plan.spec.name)
         folder = expand_path(run.out) if run.out else find_unused_folder(default)
         require_empty_folder(folder)
         terminal.print_paragraph(f"{plan} The result goes to {folder}")

@@ -32,12 +32,15 @@ _COMMANDS: Final = {
     "train": "tune",
 }
 """Our command for a word that users try after `sentinel` or `sentinel job`."""
+_COMMANDS_WITH_REMOVED: Final = ("tune", "continue", "watch", "generate", "evaluate")
+"""The commands that had options of `REMOVED`."""
 
 
 def list_mistakes(args: Sequence[str], context: click.Context) -> list[str]:
     """Return one sentence for each wrong flag, value or key of `--config` in a command line that click has refused."""
     given, unknown = _split_flags(args, context)
-    removed = [flag for flag in unknown if _to_name(flag) in REMOVED]
+    had_them = context.command.name in _COMMANDS_WITH_REMOVED
+    removed = [flag for flag in unknown if had_them and _to_name(flag) in REMOVED]
     problems = Problems()
     for flag in unknown:
         if flag not in removed:

@@ -18,7 +18,7 @@ from torch import Tensor
 from sentinel_market.engine.config.metrics import find_best
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import validation_batch
-from sentinel_market.engine.steps.step import measure_batch, summarize_measurements
+from sentinel_market.engine.steps.step import average_losses, compute_batch_losses
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.estimates.workload import evaluation_part_size
 from sentinel_market.node.job_process import require_working_devices
@@ -43,13 +43,13 @@ class _PendingEvaluation:
         checkpoint: The checkpoint's digest.
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
-        measurements: The result of `measure_batch` for each part so far.
+        part_losses: The result of `compute_batch_losses` for each part so far.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
-    measurements: list[Tensor] = field(default_factory=list)
+    part_losses: list[Tensor] = field(default_factory=list)
 
 
 class ValidationEvaluator:
@@ -147,13 +147,13 @@ class ValidationEvaluator:
         """Score the next part, and return the loss once all parts are scored."""
         spec, corpus = self._session.spec, self._context.corpus
         size = evaluation_part_size(spec)
-        start = len(pending.measurements) * size
+        start = len(pending.part_losses) * size
         batch = validation_batch(spec, corpus, slice(start, start + size))
         report = partial(
             ValidationLossMessage, job=self._session.job_id, checkpoint=pending.checkpoint, steps=pending.steps
         )
         try:
-            measurement = measure_batch(self._context.stages, pending.weights, batch, config=training_config(spec))
+            losses = compute_batch_losses(self._context.stages, pending.weights, batch, config=training_config(spec))
         except NonFiniteError:
             self._pending.popleft()
             self._count_failure()
@@ -163,11 +163,11 @@ class ValidationEvaluator:
             require_working_devices(self._session.participant.devices)
             self._count_failure()
             raise
-        pending.measurements.append(measurement)
+        pending.part_losses.append(losses)
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
-        losses = torch.cat(self._pending.popleft().measurements)
-        metrics = summarize_measurements(losses, validation_batch(spec, corpus).loss_sources)
+        losses = torch.cat(self._pending.popleft().part_losses)
+        metrics = average_losses(losses, validation_batch(spec, corpus).loss_sources)
         message = report(
             loss=to_micronats(metrics.loss),
             source_losses=tuple(None if loss is None else to_micronats(loss) for loss in metrics.source_losses),

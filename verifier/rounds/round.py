@@ -96,10 +96,10 @@ class Round(ABC, Generic[TrackerT]):
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            tracker.awaits_submitter = shards.is_suspended
+            tracker.awaits_shard = shards.is_suspended
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
-                tracker.awaits_submitter = failure is not None
+                tracker.awaits_shard = failure is not None
                 first_failure = first_failure or failure
         # A shard that can still arrive does not end the job.
         self._shard_failure = None if shards.missing else first_failure

@@ -242,7 +242,7 @@ class SwarmRound(Round["SwarmTracker"]):
             Whether a step was computed.
         """
         checker = self._context.checker
-        tracker = next((tracker for tracker in self.trackers if not tracker.awaits_submitter), None)
+        tracker = next((tracker for tracker in self.trackers if not tracker.awaits_shard), None)
         if tracker is None or not checker.suspects_divergence or self._has_diverged:
             return False
         try:

@@ -60,7 +60,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
-        awaits_submitter: Whether the next step lacks a shard, so that the round goes on without it.
+        awaits_shard: Whether the next step lacks a shard, so that the round goes on without it.
         reports_nan: Whether the replica's worker has reported that the local steps diverged, and so has no update.
     """
 
@@ -84,7 +84,7 @@ class ReplicaTracker(ABC):
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: Reason | None = None
-        self.awaits_submitter = False
+        self.awaits_shard = False
         self.reports_nan = False
         # The values of `progress_marker` at which the incomplete step was last decoded, audited and computed here.
         self._decoded_at: tuple[int, int] | None = None
@@ -121,7 +121,7 @@ class ReplicaTracker(ABC):
         is_swarm = self._inbox is not None
         if is_swarm and self.steps:  # A swarm's replica delivers one update, however few steps that has.
             return False
-        is_stopped = self.fault is not None or self.failure is not None or self.awaits_submitter or self.reports_nan
+        is_stopped = self.fault is not None or self.failure is not None or self.awaits_shard or self.reports_nan
         return self.steps < self.replica_plan.steps and not is_stopped
 
     @property
@@ -231,7 +231,7 @@ class ReplicaTracker(ABC):
         allowed = max(self._context.session.spec.update_seconds, round(2 * self._context.audit_seconds))
         with self._context.checker.device:
             seconds_before = model.compute_seconds
-            self._compute_step()
+            self._check_for_divergence()
             seconds = model.compute_seconds - seconds_before
         if self.failure:
             return StepStatus.FAILED
@@ -249,7 +249,7 @@ class ReplicaTracker(ABC):
         If the step works here, its tensors are audited, because a neighbour's false tensor may be the cause.
         """
         with self._context.checker.device:
-            self._compute_step()
+            self._check_for_divergence()
         if self.failure:
             return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
@@ -300,7 +300,7 @@ class ReplicaTracker(ABC):
         self.fault = fault
         return StepStatus.REFUSED
 
-    def _compute_step(self) -> None:
+    def _check_for_divergence(self) -> None:
         """Compute the next step in all stages, and set `failure` if training has diverged."""
         try:
             self._run_step()

@@ -312,10 +312,10 @@ def validate_values(
 
 def describe_removed(names: Sequence[str]) -> str:
     """Return one sentence about some options of `REMOVED`, which are spelled as the user has given them."""
-    pronoun = "it" if len(names) == 1 else "them"
+    verb, pronoun = ("was", "it") if len(names) == 1 else ("were", "them")
     return (
-        f"{', '.join(names)} went with GRPO and DPO after release 0.29; remove {pronoun} for SFT or pretraining, "
-        "or use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
+        f"{', '.join(names)} {verb} removed after release 0.29, with GRPO and DPO; "
+        f"leave {pronoun} out, or use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
     )
 
 

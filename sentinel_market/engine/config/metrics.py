@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Final
 
 StepMetrics = Mapping[str, float]
-"""The metrics of one step under TRL's names, such as `loss` and `grad_norm`. Undefined metrics are absent."""
+"""The `loss` and the `grad_norm` of one step. An unknown value is absent."""
 MAX_SOURCE_CURVES: Final = 16
 """A mixture of up to this many sources has a validation loss for each."""
 

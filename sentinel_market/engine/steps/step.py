@@ -279,11 +279,11 @@ def evaluate(
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    losses = measure_batch(stages, weights, batch, config=config)
-    return summarize_measurements(losses, batch.loss_sources)
+    losses = compute_batch_losses(stages, weights, batch, config=config)
+    return average_losses(losses, batch.loss_sources)
 
 
-def measure_batch(
+def compute_batch_losses(
     stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
 ) -> Tensor:
     """Run the passes of `evaluate`, and return the loss of each target: fp32, shape [n]."""
@@ -297,8 +297,8 @@ def measure_batch(
     return join_losses(outputs)
 
 
-def summarize_measurements(losses: Tensor, sources: Tensor | None = None) -> ValidationMetrics:
-    """Return the means of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
+def average_losses(losses: Tensor, sources: Tensor | None = None) -> ValidationMetrics:
+    """Return the means of the results of `compute_batch_losses`, given its `Batch.loss_sources`. The sums are exact."""
     loss = fmean(losses.tolist())
     if sources is None:
         return ValidationMetrics(loss)

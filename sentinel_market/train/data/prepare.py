@@ -395,15 +395,18 @@ def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[Do
 
 
 def make_samples(groups: list[DocumentGroup], encoder: Encoder) -> list[Sample]:
-    """Return the prompts and the reference answers of all examples, and of the first 1,000 plain texts."""
-    documents = [document for group in groups for document in group.documents]
+    """Return the first prompt and reference answer of each example, and of the first 1,000 plain texts."""
     samples = []
     num_texts = 0
-    for document in documents:
-        is_text = not (document.has_prompt or document.is_chat)
-        num_texts += is_text
-        if not is_text or num_texts <= _MAX_TEXT_SAMPLES:
-            samples.append(_make_sample(document, encoder))
+    for group in groups:
+        if not group.is_text:
+            num_answers = sum(document.num_answers for document in group.documents)
+            samples.append(replace(_make_sample(group.documents[0], encoder), num_later_answers=num_answers - 1))
+            continue
+        for document in group.documents:
+            num_texts += not document.is_chat
+            if document.is_chat or num_texts <= _MAX_TEXT_SAMPLES:
+                samples.append(_make_sample(document, encoder))
     return samples
 
 
@@ -419,11 +422,4 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
     num_answer_tokens = len(answer_ids) - 1  # This counts the reasoning, but not the end token.
-    return Sample(
-        ids[:start],
-        document.question or prompt,
-        answer,
-        num_answer_tokens,
-        has_prompt=document.has_prompt,
-        num_later_answers=max(document.num_answers - 1, 0),
-    )
+    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, has_prompt=document.has_prompt)

@@ -100,6 +100,7 @@ class Source:
         rows = take_block(self._reader, size)
         if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
             rows += take_block(self._reader, share * BLOCK_TOKENS)
+        # The reader counts its rows only at its end, so `close` checks a source that is longer than this block.
         self._own_report.require_most_rows(files.name)
         self._num_first_rows = len(rows)
         self._uses_split_column = _has_training_rows(rows)

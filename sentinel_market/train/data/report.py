@@ -233,6 +233,7 @@ class DataReport:
         content = {}
         for name, value in vars(self).items():
             content[name] = sorted(value) if isinstance(value, set) else value
+        del content["ways_out"], content["exclusions"]  # Only `require_most_rows` needs them.
         content["example"] = [vars(span) for span in self.example]
         return content
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
+from sentinel_market.engine.config.metrics import perplexity
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.engine.models.initialization import make_initial_weights
@@ -120,7 +121,7 @@ def generate_text(
         raise ConfigError(f"the prompt is {prompt!r:.80}; pass one string, or a list of messages")
     device = answer_device(TrainOptions(device=device))
     generator = TextGenerator.from_result(expand_path(require_model_name(folder)), device=device)
-    if temperature is None:  # Texts are sampled, because a greedy text soon repeats itself.
+    if temperature is None:  # Plain text gets a temperature, because greedy decoding soon repeats itself.
         temperature = 0.0 if generator.source.chat else 0.7
     if isinstance(prompt, str):
         prompt = apply_prompt_template(prompt, generator.source)
@@ -279,7 +280,7 @@ def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions)
     loss = total_loss / tokens
     return Evaluation(
         loss=loss,
-        perplexity=math.exp(min(loss, 700)),  # The loss of a diverged model would overflow.
+        perplexity=perplexity(loss),
         bits_per_byte=text_loss / math.log(2) / text_bytes if text_bytes else None,
         tokens=tokens,
         skipped_tokens=splitter.skipped_tokens,
@@ -293,14 +294,12 @@ def _evaluate_loss(generator: TextGenerator, rows: _Rows, options: TrainOptions)
 def _evaluate_metrics(generator: TextGenerator, rows: _Rows, options: TrainOptions) -> Evaluation:
     """Score a greedy answer to each row. The reference is the row's first answer."""
     groups = []
-    skipped_answers = 0
     for row in rows.read():
         group = row.group
         if group.is_text:
             rows.report.drop("it has no prompt to answer", group.location)
             continue
-        skipped_answers += sum(document.num_answers for document in group.documents) - 1
-        groups.append(replace(group, documents=group.documents[:1]))
+        groups.append(group)
     samples = _make_answerable_samples(generator, groups, rows.report)
     notes = check_metrics(generator.model, samples, options)
     max_tokens = options.max_tokens or read_max_tokens(generator.source) or max_answer_tokens(samples, options)
@@ -322,7 +321,7 @@ def _evaluate_metrics(generator: TextGenerator, rows: _Rows, options: TrainOptio
     return Evaluation(
         metrics=metrics,
         cut_off=cut_off,
-        skipped_answers=skipped_answers,
+        skipped_answers=sum(sample.num_later_answers for sample in samples),
         rows=rows.report.rows,
         scored_rows=scored_rows,
         notes=rows.list_notes() + notes,
@@ -330,7 +329,7 @@ def _evaluate_metrics(generator: TextGenerator, rows: _Rows, options: TrainOptio
 
 
 def _make_answerable_samples(generator: TextGenerator, groups: list[DocumentGroup], report: DataReport) -> list[Sample]:
-    """Return a sample for each group of one document, unless its prompt leaves no room for an answer."""
+    """Return a sample for each group, unless its prompt leaves no room for an answer."""
     samples = []
     for group, sample in zip(groups, make_samples(groups, generator.encoder), strict=True):
         if len(sample.prompt_tokens) < generator.max_length:

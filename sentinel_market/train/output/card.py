@@ -13,7 +13,7 @@ from sentinel_market.engine.models.architecture import get_meta_model, max_seq_l
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
 from sentinel_market.train.output.run_warnings import bound_warnings
-from sentinel_market.train.output.weights import has_causal_class, loads_with_wrapper
+from sentinel_market.train.output.weights import has_two_auto_classes, loads_with_wrapper
 from sentinel_market.utils.text import escape_controls
 
 _TEMPLATE: Final = """\
@@ -101,7 +101,7 @@ def model_card(record: RunRecord) -> str:
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
-        classes_note=_CLASSES_NOTE if is_adapter and has_causal_class(model) else "",
+        classes_note=_CLASSES_NOTE if is_adapter and has_two_auto_classes(model) else "",
         best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )

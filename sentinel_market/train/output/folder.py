@@ -88,10 +88,11 @@ def require_writable(folder: Path) -> None:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
 
 
-def find_first_folder(earlier: Path) -> Path:
+def find_numbering_base(earlier: Path) -> Path:
     """Return the path from which `find_unused_folder` numbers the runs that continue the result in `earlier`.
 
-    So `runs/a`, `runs/a/best` and `runs/a-2` all give `runs/a`. Where no folder can be made, only the name is kept.
+    So `runs/a`, `runs/a/best` and `runs/a-2` all give `runs/a`.
+    If no folder can be made beside `earlier`, the path is in the current directory.
     """
     if earlier.name in ("", ".."):
         earlier = earlier.resolve()

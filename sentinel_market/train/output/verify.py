@@ -110,7 +110,7 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
 def _compare_adapter(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[str]:
     tensors = weights.read_tensors(folder, weights.ADAPTER_FILE)
     # Releases up to 0.29 wrote the adapter of a multimodal model only for its causal class, if it has one.
-    if weights.has_causal_class(model) and not any(WRAPPED_PREFIX in name for name in tensors):
+    if weights.has_two_auto_classes(model) and not any(WRAPPED_PREFIX in name for name in tensors):
         model = replace(model, tensor_prefix=None)
     yield from _compare_tensors(tensors, weights.adapter_file_tensors(model, trained).items())
     folder_key = "" if model.is_on_hub else "base_model_name_or_path"

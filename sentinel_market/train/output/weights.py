@@ -75,18 +75,18 @@ def rename_adapter_tensors(model: ModelSection, tensors: Mapping[str, Tensor]) -
 
 
 def adapter_file_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the content of `ADAPTER_FILE`. If the base has a causal and a multimodal class, each finds its own names.
+    """Return the content of `ADAPTER_FILE`. If the base has two `transformers` classes, each finds its own names.
 
     `peft` does not translate the names of one class to the other, and leaves the model unchanged if it misses them.
     """
     tensors = rename_adapter_tensors(model, trained)
-    if has_causal_class(model):
+    if has_two_auto_classes(model):
         causal = rename_adapter_tensors(replace(model, tensor_prefix=None), trained)
         tensors |= {name: tensor.clone() for name, tensor in causal.items()}  # safetensors refuses shared memory.
     return tensors
 
 
-def has_causal_class(model: ModelSection) -> bool:
+def has_two_auto_classes(model: ModelSection) -> bool:
     """Return whether the base model is multimodal, and `AutoModelForCausalLM` loads it without its image encoder."""
     return is_wrapped(model) and get_family(model).loads_unwrapped
 
@@ -145,7 +145,8 @@ def full_model_tensors(
         if dtype != "float32" and not _needs_fp32(model, name, weight):
             weight = weight.to(getattr(torch, dtype))
             if not weight.isfinite().all():
-                raise ConfigError(f"the tensor {saved} has values that {dtype} cannot hold; use --dtype float32")
+                way_out = "merge the adapter with `sentinel model merge --dtype float32`"
+                raise ConfigError(f"the tensor {saved} has values that {dtype} cannot hold; {way_out}")
         yield saved, weight
 
 
@@ -207,7 +208,7 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
     config = get_meta_model(model).peft_config["default"]
     target_modules: str | list[str] = sorted(config.target_modules)
     if target_modules and is_wrapped(model):  # The image encoder has modules of the same names.
-        decoder = r"model\.(language_model\.)?" if has_causal_class(model) else re.escape(WRAPPED_PREFIX)
+        decoder = r"model\.(language_model\.)?" if has_two_auto_classes(model) else re.escape(WRAPPED_PREFIX)
         target_modules = rf"{decoder}layers\..*\.({'|'.join(target_modules)})"
     settings = {
         "peft_type": "LORA",

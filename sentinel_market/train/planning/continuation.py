@@ -26,7 +26,7 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.output.blobs import has_optimizer_state, read_checkpoint_blobs
-from sentinel_market.train.output.folder import find_base, find_first_folder
+from sentinel_market.train.output.folder import find_base, find_numbering_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.store import RunStore
@@ -64,7 +64,7 @@ class EarlierRun:
         """Return the `TrainRequest.default_folder` of a run that continues this one, and may have a new name."""
         if new_name or self.folder is None:
             return Path(new_name or self.spec.name)
-        return find_first_folder(self.folder)
+        return find_numbering_base(self.folder)
 
 
 def read_earlier_run(result: Path, store: RunStore, *, best: bool = False) -> EarlierRun:

@@ -38,7 +38,7 @@ def find_untrained_tokens(
     """Return the added tokens among the targets that the model may not have learned, and their texts.
 
     The end-of-turn token comes first, and then the most frequent tokens. A token counts as untrained if it was
-    appended to the vocabulary and the chat template does not know it, or if its row of the head has a twin.
+    appended to the vocabulary and the chat template does not know it, or if its row of the head nearly equals another.
 
     Args:
         model: A model from `resolve_model`. Only a few rows of its head are downloaded.

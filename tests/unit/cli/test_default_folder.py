@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.train.output.folder import find_first_folder
+from sentinel_market.train.output.folder import find_numbering_base
 from tests.support.command_line import CommandLine
 
 
@@ -29,7 +29,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_continued_runs_are_numbered_from_the_first_result(earlier: str, first: str) -> None:
     Path("runs/a").mkdir(parents=True)
     Path("runs/a/run.json").touch()
-    assert find_first_folder(Path(earlier)).resolve() == Path(first).resolve()
+    assert find_numbering_base(Path(earlier)).resolve() == Path(first).resolve()
 
 
 @pytest.mark.slow

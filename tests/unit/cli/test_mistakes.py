@@ -61,13 +61,13 @@ def test_one_call_names_every_wrong_keyword(network: bool) -> None:
     with pytest.raises(UserError) as caught:
         tune(object(), "data", network=network, objective="dpo", beta=0.1, seed=1, **wrong)
     expected = ["save_pretrained", "use epochs", "use seq_len", "mean epochs", "lora_rank is 0", "bleu", "rouge"]
-    for problem, words in zip(list_problems(str(caught.value)), [*expected, "objective, beta went"], strict=True):
+    for problem, words in zip(list_problems(str(caught.value)), [*expected, "objective, beta were"], strict=True):
         assert words in problem
 
 
 @pytest.mark.parametrize(("name", "arguments"), [("resume", []), ("generate", ["Hi"]), ("evaluate", ["data"])])
 def test_the_other_functions_do_the_same(name: str, arguments: list[str]) -> None:
-    with pytest.raises(UserError, match=r"(?s)use max_tokens.*device is 0.*tools went .*TRL"):
+    with pytest.raises(UserError, match=r"(?s)use max_tokens.*device is 0.*tools was removed .*TRL"):
         getattr(sentinel_market, name)("model", *arguments, max_new_tokens=5, device=0, tools=[])
 
 
@@ -81,7 +81,7 @@ def test_all_contradictions_are_named() -> None:
     [
         (
             "--lr -1 --bf16 --objective=sft --prompt -x --steps many --lora-rank 0",
-            ["--learning-rate", "--precision", "--objective went", "'many'", "lora_rank is 0"],
+            ["--learning-rate", "--precision", "--objective was removed", "'many'", "lora_rank is 0"],
         ),
         ("--steps many --method all", ["'many'", "'all'"]),
         ("--budget 5 --steps 0 --seed -1", ["--network", "steps is 0", "seed is -1"]),
@@ -90,7 +90,7 @@ def test_all_contradictions_are_named() -> None:
 def test_one_command_names_every_wrong_flag_and_key(sentinel: CommandLine, flags: str, expected: list[str]) -> None:
     Path("run.toml").write_text("max_steps = 3\nepochs = 0\nbeta = 0.1\n[lora_config]\nr = 8\n")
     output = sentinel("tune", "m", "d", *flags.split(), "--config", "run.toml", code=2).output
-    in_file = ["[lora_config]", "use steps", "epochs is 0", "in run.toml, beta went"]
+    in_file = ["[lora_config]", "use steps", "epochs is 0", "in run.toml, beta was removed"]
     for problem, words in zip(list_problems(output), expected + in_file, strict=True):
         assert words in problem
 
@@ -107,10 +107,10 @@ def test_one_command_names_every_wrong_flag_and_key(sentinel: CommandLine, flags
         "evaluate m d --temperature 1",
     ],
 )
-def test_a_flag_that_went_points_to_trl(sentinel: CommandLine, line: str) -> None:
+def test_a_removed_flag_points_to_trl(sentinel: CommandLine, line: str) -> None:
     (flag,) = (word for word in line.split() if word.startswith("--"))
     error = sentinel(*line.split(), code=2).output.partition("Error: ")[2]
-    assert error.startswith(f"{flag} went")
+    assert error.startswith(f"{flag} was removed")
     assert "docs/trl.md" in error
     assert len(error.splitlines()) == 1
 
@@ -125,3 +125,9 @@ def test_a_mistake_is_reported_before_torch_is_imported(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WITHOUT_TORCH]
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
+
+
+def test_a_command_that_never_trained_does_not_point_to_trl(sentinel: CommandLine) -> None:
+    output = sentinel("key", "list", "--row", "1", code=2).output
+    assert "No such option '--row'" in output
+    assert "TRL" not in output

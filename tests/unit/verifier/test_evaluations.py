@@ -119,7 +119,7 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
 ) -> None:
     losses = iter([0.5, 2.0, 3.0])
     monkeypatch.setattr(
-        "verifier.checkpoints.evaluation.summarize_measurements",
+        "verifier.checkpoints.evaluation.average_losses",
         lambda *_: ValidationMetrics(loss=next(losses)),
     )
     job = start_job(steps=5, eval_sequences=2, eval_steps=3)
@@ -141,7 +141,7 @@ def test_validation_data_that_keeps_crashing_the_process_is_given_up(
         crashes.append(ProcessFailedError("it has crashed"))
         raise crashes[-1]
 
-    monkeypatch.setattr("verifier.checkpoints.evaluation.measure_batch", crash)
+    monkeypatch.setattr("verifier.checkpoints.evaluation.compute_batch_losses", crash)
     job = start_job(steps=5, eval_sequences=2, eval_steps=1)
     job.train(5)
 
@@ -153,24 +153,27 @@ def test_validation_data_that_keeps_crashing_the_process_is_given_up(
 def test_an_evaluation_that_keeps_failing_is_given_up_however_often_a_claim_loads_the_job(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    measure_batch = Mock(side_effect=error("it has failed"))
-    monkeypatch.setattr("verifier.checkpoints.evaluation.measure_batch", measure_batch)
+    compute_batch_losses = Mock(side_effect=error("it has failed"))
+    monkeypatch.setattr("verifier.checkpoints.evaluation.compute_batch_losses", compute_batch_losses)
     job = start_job(eval_sequences=2)
     for _ in range(3):
         job.restart_verifier()
         job.settle()
 
-    assert measure_batch.call_count == 2
+    assert compute_batch_losses.call_count == 2
 
 
 def test_a_broken_device_does_not_count_against_the_evaluations_of_a_job(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("verifier.checkpoints.evaluation.measure_batch", Mock(side_effect=StoppedError("it is stopping")))
+        patch.setattr(
+            "verifier.checkpoints.evaluation.compute_batch_losses", Mock(side_effect=StoppedError("it is stopping"))
+        )
         job = start_job(eval_sequences=2)
         patch.setattr(
-            "verifier.checkpoints.evaluation.measure_batch", Mock(side_effect=ProcessFailedError("it has crashed"))
+            "verifier.checkpoints.evaluation.compute_batch_losses",
+            Mock(side_effect=ProcessFailedError("it has crashed")),
         )
         patch.setattr(
             "verifier.checkpoints.evaluation.require_working_devices", Mock(side_effect=DeviceError("it is broken"))

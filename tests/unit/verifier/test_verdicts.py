@@ -93,7 +93,7 @@ def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = start_job(steps=1, eval_sequences=2)
-    monkeypatch.setattr("verifier.checkpoints.evaluation.measure_batch", Mock(side_effect=NonFiniteError))
+    monkeypatch.setattr("verifier.checkpoints.evaluation.compute_batch_losses", Mock(side_effect=NonFiniteError))
     job.train()
 
     assert "NaN" in job.messages(ValidationLossMessage)[-1].error

@@ -168,7 +168,7 @@ class ChatTemplate:
         history = self._render(earlier, add_generation_prompt=False).rstrip()
         dummy = Message("assistant", _PLACEHOLDER)
         with_dummy = self._render(_followed_by(earlier, dummy), add_generation_prompt=False)
-        if not answered.startswith(history):
+        if not answered.startswith(history):  # A new answer makes the template write the earlier turns differently.
             return _find_rewritten_answer(prompt, answered, with_dummy)
 
         # The generation prompt ends with something that the answer's turn lacks, such as an open or an empty thought.
@@ -188,6 +188,7 @@ class ChatTemplate:
             raise RefuseDataError(f"has reasoning steps, but its prompt turns thinking off; {advice}")
         if not turn.startswith(header):
             raise RefuseDataError(_NO_START)
+        # An answer without reasoning first closes the prompt's open thought, if there is one.
         return thought_end + turn.removeprefix(header)
 
     def _describe_reasoning(self, earlier: ChatExample, answer: Message, *, prompt: str, completion: str) -> set[str]:
@@ -199,7 +200,7 @@ class ChatTemplate:
         if _EMPTY_REASONING.match(completion):
             notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
         _, thought_end = find_open_thought(prompt)
-        if thought_end not in completion:
+        if thought_end and thought_end not in completion:
             notes.add("the chat template leaves an answer inside the open think block; turn thinking off")
         switch = self._find_disabled_switch(earlier, prompt) if answer.has_reasoning else ""
         if switch:

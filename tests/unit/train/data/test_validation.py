@@ -11,7 +11,7 @@ from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.prepare import PreparedData
 from sentinel_market.utils.errors import ConfigError
 from testbed.preparing import prepare_with
-from tests.unit.train.data.support import jsonl, write
+from tests.unit.train.data.support import OTHER_ROW, assistant, jsonl, prepare_rows, user, write
 
 TOKENIZER = byte_tokenizer()
 FACTS = [{"prompt": f"Who sits in room {room:02}?", "completion": f"Person {room:02}."} for room in range(40)]
@@ -89,3 +89,11 @@ def test_a_small_budget_is_not_taken_for_swapped_splits() -> None:
 def test_the_samples_of_a_sorted_file_are_shuffled() -> None:
     prompts = [sample.prompt for sample in run(FACTS[:20], validation=FACTS[20:]).samples]
     assert prompts != sorted(prompts) == [row["prompt"] for row in FACTS[20:]]
+
+
+@pytest.mark.parametrize("family", ["smollm2", "qwen3"])
+def test_a_chat_gives_one_sample_also_if_its_template_splits_it(family: str) -> None:
+    chat = [user("First?"), assistant("One."), user("Second?"), assistant("Two.")]
+    prepared = prepare_rows([OTHER_ROW], family, validation=[{"messages": [*chat, *chat]}])
+    (sample,) = prepared.samples
+    assert (sample.answer, sample.num_later_answers) == ("One.", 3)
