@@ -74,12 +74,12 @@ def tune(
         RecoverableError: The network does not answer. Another try may succeed, and never pays twice.
         FatalError: Training diverged, or the job ended before its last step.
     """
-    from sentinel_market.train.keywords import check_run
+    from sentinel_market.train.keywords import check_arguments
 
     if network or key or network == "":  # A key or an empty line must not lead to a local run unnoticed.
         from sentinel_market.submitter.options import Options
 
-        check_run(model, options, Options)
+        check_arguments(model, options, Options, is_new_run=True)
         from sentinel_market.submitter.tune import tune_on_network
 
         return tune_on_network(
@@ -87,7 +87,7 @@ def tune(
         )
     from sentinel_market.train.options import TrainOptions
 
-    check_run(model, options, TrainOptions)
+    check_arguments(model, options, TrainOptions, is_new_run=True)
     from sentinel_market.train.tune import tune_locally
 
     return tune_locally(model, data, options, out=out, merge=merge, report_to=report_to, dry_run=dry_run)

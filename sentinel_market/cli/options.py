@@ -19,6 +19,7 @@ from sentinel_market.engine.config.fields import (
     read_config,
     validate_values,
 )
+from sentinel_market.train.keywords import find_mistakes
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
@@ -135,8 +136,13 @@ class ContinueCommand(TrainCommand):
     is_continuation = True
 
 
-def collect_values(flags: Mapping[str, Any], config: Path | None, options_class: type) -> dict[str, Any]:
+def collect_values(
+    flags: Mapping[str, Any], config: Path | None, options_class: type, *, is_new_run: bool = False
+) -> dict[str, Any]:
     """Return the options that the user has given. A flag overrides the file of `--config`.
+
+    Args:
+        is_new_run: See `find_mistakes`.
 
     Raises:
         ConfigError: Some flags or keys of the file are wrong. The message names all of them.
@@ -149,14 +155,18 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
             f"{name} is not an option of this run, which is local; remove it, or use --network LINE"
         )
     with problems.collect():
-        given = validate_values(options_class, typed)
+        typed = validate_values(options_class, typed)
+    from_file = {}
+    is_complete = False  # A file that cannot be read might resolve a contradiction.
     with problems.collect():
         from_file = read_config(config, options_class) if config else {}
+        is_complete = True
+    if typed.keys() & LENGTH_OPTIONS:  # For example, --steps also overrides `epochs` in the file.
+        from_file = {name: value for name, value in from_file.items() if name not in LENGTH_OPTIONS}
+    values = from_file | typed
+    problems.sentences += find_mistakes(values, options_class, is_new_run=is_new_run and is_complete)
     problems.raise_if_any()
-    if given.keys() & LENGTH_OPTIONS:  # For example, --steps also overrides `epochs` in the file.
-        for name in LENGTH_OPTIONS:
-            from_file.pop(name, None)
-    return from_file | given
+    return values
 
 
 def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:

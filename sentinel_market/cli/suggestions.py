@@ -14,6 +14,7 @@ import click
 
 from sentinel_market.cli.options import ContinueCommand, OptionFlag, TrainCommand
 from sentinel_market.engine.config.fields import REMOVED, SYNONYMS, Problems, describe_removed, get_options, read_config
+from sentinel_market.train.keywords import find_mistakes
 from sentinel_market.train.options import TrainOptions
 
 _COMMANDS: Final = {
@@ -47,12 +48,18 @@ def list_mistakes(args: Sequence[str], context: click.Context) -> list[str]:
             problems.sentences.append(f"No such option {flag!r:.80}. {suggest_option(flag, context)}")
     if removed:
         problems.sentences.append(describe_removed(removed))
+    values = {}
     for parameter, texts in given.items():
         try:
             with problems.collect():
-                _check_value(parameter, texts if parameter.multiple else texts[-1], context)
+                text = texts if parameter.multiple else texts[-1]
+                values[str(parameter.name)] = _parse_value(parameter, text, context)
         except click.BadParameter as error:
             problems.sentences.append(error.format_message())
+    if isinstance(context.command, TrainCommand) or context.command.name == "evaluate":
+        has_config = any(parameter.name == "config" for parameter in given)  # It might resolve a contradiction.
+        is_new_run = context.command.name == "tune" and not has_config
+        problems.sentences += find_mistakes(values, TrainOptions, is_new_run=is_new_run)
     return problems.sentences
 
 
@@ -119,8 +126,8 @@ def _split_flags(args: Sequence[str], context: click.Context) -> tuple[dict[clic
     return given, unknown
 
 
-def _check_value(parameter: click.Option, text: Any, context: click.Context) -> None:
-    """Raise click.BadParameter or ConfigError if a flag's value is wrong."""
+def _parse_value(parameter: click.Option, text: Any, context: click.Context) -> Any:
+    """Return a flag's value. Raises click.BadParameter or ConfigError if it is wrong."""
     value = parameter.process_value(context, text)
     if isinstance(parameter, OptionFlag):
         parameter.option.validate(value)
@@ -128,3 +135,4 @@ def _check_value(parameter: click.Option, text: Any, context: click.Context) -> 
         from sentinel_market.submitter.options import Options
 
         read_config(value, Options)
+    return value

@@ -43,7 +43,7 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
     a tokenizer but no weights. DATA is a file, a directory, a quoted pattern or a Hub dataset with conversations,
     prompt-completion pairs or plain text. Several are mixed.
     """
-    run, options_class, values = _parse(context, flags)
+    run, options_class, values = _parse(context, flags, is_new_run=True)
     options = options_class(**values)
     context.print_note("Reading the model and the data ...")
     from sentinel_market.cli import tuning
@@ -80,7 +80,7 @@ def continue_job(
     If a pool's job has ended early, its organizer continues it with the pool's remaining money, and may only lower
     --learning-rate. --verifier and --stake need an --approval. With --budget or --crowdfund, that money is not used.
     """
-    run, _, changes = _parse(context, flags)
+    run, _, changes = _parse(context, flags, is_new_run=False)
     changes["data"] = data or None
     has_other_money = changes.get("budget") or changes.get("crowdfund")
     if job.isdecimal() and not (run.local or has_other_money):
@@ -112,7 +112,9 @@ def continue_job(
         posting.continue_from(context, earlier, changes, run=run)
 
 
-def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, type[TrainOptions], dict[str, Any]]:
+def _parse(
+    context: CommandContext, flags: dict[str, Any], *, is_new_run: bool
+) -> tuple[RunFlags, type[TrainOptions], dict[str, Any]]:
     """Return the command's own flags, the class of its options (local or network), and the given options' values.
 
     With `--network`, this joins that network. Otherwise the run is local, unless a network is joined already.
@@ -125,10 +127,10 @@ def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, ty
         flags["local"] = True
     run = RunFlags(**{field.name: flags.pop(field.name) for field in fields(RunFlags)})
     if run.local:
-        return run, TrainOptions, collect_values(flags, config, TrainOptions)
+        return run, TrainOptions, collect_values(flags, config, TrainOptions, is_new_run=is_new_run)
     from sentinel_market.submitter.options import Options
 
-    values = collect_values(flags, config, Options)
+    values = collect_values(flags, config, Options, is_new_run=is_new_run)
     if line is not None:
         use_join_line(context, line)
     return run, Options, values

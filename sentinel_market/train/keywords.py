@@ -1,4 +1,4 @@
-"""Helpers for the Python API. They check the arguments, and rewrite the flags in error messages as keywords.
+"""Checks the arguments of a call or a command, and rewrites the flags in the Python API's errors as keywords.
 
 Nothing here imports torch, so a mistake is reported at once.
 """
@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from sentinel_market.engine.config.fields import Problems, get_options, validate_values
-from sentinel_market.train.options import TrainOptions
+from sentinel_market.train.data.parsing.columns import ColumnMap
+from sentinel_market.train.data.parsing.field_templates import FieldTemplate
+from sentinel_market.train.options import TrainOptions, parse_share
 from sentinel_market.utils.errors import ConfigError, SentinelError
 
 _COMMAND_FLAGS: Final = {
@@ -59,24 +61,51 @@ def keyword_errors(options_class: type = TrainOptions) -> Iterator[None]:
         raise
 
 
+def find_mistakes(values: Mapping[str, Any], options_class: type, *, is_new_run: bool) -> list[str]:
+    """Return a sentence for each mistake that `validate_values` misses, and that needs neither model nor data.
+
+    Args:
+        values: The given options. Those that `validate_values` refuses are skipped.
+        is_new_run: Whether no other values are inherited, so that contradictions can be found too.
+    """
+    valid: dict[str, Any] = {}
+    for name, value in values.items():
+        with suppress(ConfigError):
+            valid |= validate_values(options_class, {name: value})
+    problems = Problems()
+    if is_new_run:
+        with problems.collect():
+            options_class(**valid)
+    templates = {}
+    for name in ("prompt", "completion"):
+        if valid.get(name):
+            with problems.collect():
+                FieldTemplate.parse(f"--{name}", valid[name])
+                templates[name] = valid[name]
+    with problems.collect():
+        ColumnMap.parse(valid.get("map", ""), **templates)
+    with problems.collect():
+        parse_share(valid.get("validation"))
+    return problems.sentences
+
+
 def check_arguments(
-    model: object, values: Mapping[str, Any], options_class: type, names: Collection[str] | None = None
+    model: object,
+    values: Mapping[str, Any],
+    options_class: type,
+    names: Collection[str] | None = None,
+    *,
+    is_new_run: bool = False,
 ) -> None:
-    """Raise one ConfigError for all that is wrong with a call's model and keywords. See `validate_values`."""
+    """Raise one ConfigError for all that is wrong with a call's model and keywords. See `find_mistakes`."""
     problems = Problems()
     with problems.collect():
         require_model_name(model)
     with problems.collect():
         validate_values(options_class, values, names)
+    problems.sentences += find_mistakes(values, options_class, is_new_run=is_new_run)
     with keyword_errors(options_class):
         problems.raise_if_any()
-
-
-def check_run(model: object, values: Mapping[str, Any], options_class: type[TrainOptions]) -> None:
-    """Check the arguments of a new run, whose options must also fit each other. Raises ConfigError."""
-    check_arguments(model, values, options_class)
-    with keyword_errors(options_class):
-        options_class(**values)
 
 
 def check_changes(folder: object, changes: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, Self, TypeVar
@@ -24,6 +25,7 @@ from sentinel_market.engine.config.fields import (
     validate_values,
 )
 from sentinel_market.train.metrics import parse_metric
+from sentinel_market.utils.errors import ConfigError
 
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
@@ -58,6 +60,7 @@ EVALUATE_OPTIONS: Final = {
 
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
 """Turns a count such as "1.5B" into "1.5e9"."""
+_NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 
 T = TypeVar("T")
 
@@ -376,6 +379,10 @@ class TrainOptions(spec.Hyperparameters):
             yield f"--tokens {self.tokens} cannot go with --steps or --epochs; remove one of them"
         if self.decay_steps and self.schedule == "constant":
             yield f"a constant schedule has no --decay-steps {self.decay_steps}; use --schedule wsd"
+        if self.method == "full" and self.quantization == "nf4":
+            yield "--quantization nf4 freezes the weights that --method full would train; remove one of them"
+        if self.method == "full" and (self.target_modules or self.trainable_tokens):
+            yield "--target-modules and --trainable-tokens are settings of LoRA; remove them, or use --method lora"
         if self.save_total_limit and not self.save_steps:
             yield (
                 f"--save-total-limit {self.save_total_limit} has no checkpoints to limit; "
@@ -396,6 +403,25 @@ class GenerateOptions:
         None, "Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.", group=COMMON
     )
     device: str | None = option(None, EVALUATE_OPTIONS["device"], group=COMMON, metavar="DEVICE")
+
+
+def parse_share(validation: object) -> int | None:
+    """Parse a `--validation` such as `0.1`, `10%` or `0` into parts per million. Return None if it names data.
+
+    Raises:
+        ConfigError: The value is a number outside [0, 1).
+    """
+    is_number = isinstance(validation, int | float) and not isinstance(validation, bool)
+    is_numeric_text = isinstance(validation, str) and _NUMBER.fullmatch(validation)
+    if not (is_number or is_numeric_text):
+        return None
+    text = str(validation)
+    share = float(text.removesuffix("%"))
+    if text.endswith("%"):
+        share /= 100
+    if not 0 <= share < 1:
+        raise ConfigError(f"--validation {text} is not a valid fraction; pass a value such as 0.1 or 0, or a file")
+    return max(1, round(share * spec.PPM)) if share else 0
 
 
 def given_or(given: T | None, default: T) -> T:

@@ -108,10 +108,13 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
     """
     names = list_files(folder)
     if "adapter_config.json" in names:
-        advice = f"name its base model, and add --adapter {source}"
+        advice = (
+            "merge it with merge_and_unload of peft and save it with its tokenizer, "
+            f"or to train it further, run `sentinel tune` with its base model and --adapter {source}"
+        )
         if SINGLE_FILE in names or INDEX_FILE in names:
-            advice = "move adapter_config.json away to train without the adapter, or merge it first with peft"
-        raise ConfigError(f"{source} holds an adapter, which cannot be a base model; {advice}")
+            advice = "move adapter_config.json away to use the model without the adapter, or merge it first with peft"
+        raise ConfigError(f"{source} holds an adapter, and a whole model is needed; {advice}")
     if "config.json" not in names:
         raise ConfigError(f"{source} has no config.json; name the folder that has it, such as that of a checkpoint")
     settings = read_json(folder / "config.json", source)

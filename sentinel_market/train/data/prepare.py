@@ -416,7 +416,7 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     # The added False ends an answer that reaches the end of the document.
     learned = [*document.learned.tolist(), False]
     start = learned.index(True, 1) if document.has_prompt else min(TEXT_PROMPT_LEN, len(ids) // 2)
-    prompt = encoder.decode(ids[:start], skip_special_tokens=True)
+    prompt = encoder.decode_content(ids[:start])
     answer_ids = ids[start : learned.index(False, start)]
     answer = encoder.read_response(ids[:start], answer_ids).answer
     if document.is_chat and not encoder.template.is_raw:

@@ -37,7 +37,6 @@ from sentinel_market.train.data.splitting import (
     collect_prompts,
     count_tokens,
     is_far_from,
-    parse_share,
     remove_overlap,
     separate_by_prompt,
     split_off_validation,
@@ -47,7 +46,9 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.trained_rows import TrainedRows
 from sentinel_market.train.data.truncation import cut_texts, truncate_examples
+from sentinel_market.train.options import parse_share
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -65,6 +66,9 @@ _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
 
 _UNUSED_TEST: Final = "which stays unused for `sentinel evaluate` unless --validation names it"
+_UNUSED_TEST_ROWS: Final = (
+    "the column split says test, which stays unused; for `sentinel evaluate`, move these rows to a file of their own"
+)
 _OTHER_VALIDATION: Final = "pass other data or a fraction to --validation"
 
 _Row = TypeVar("_Row", EncodedRow, DocumentGroup)
@@ -357,8 +361,15 @@ def _list_unopened(files: list[DataFile], opened: list[DataFile]) -> list[str]:
 
 def _names_own_rows(validation: Data | None, source: DataSource, rows: list[EncodedRow]) -> bool:
     """Return whether `--validation` names the training data itself, whose column `split` holds rows out."""
-    is_same_path = isinstance(validation, str | os.PathLike) and get_data_name(validation) == source.name
+    is_same_path = isinstance(validation, str | os.PathLike) and _is_same_path(get_data_name(validation), source.name)
     return is_same_path and any(row.split in ("validation", "test") for row in rows)
+
+
+def _is_same_path(first: str, second: str) -> bool:
+    try:
+        return bool(first) and expand_path(first).samefile(expand_path(second))
+    except (OSError, ValueError):  # A pattern or a dataset of the hub is no file.
+        return expand_path(first).absolute() == expand_path(second).absolute()
 
 
 def _take_own_split(
@@ -384,7 +395,7 @@ def _has_training_rows(rows: list[EncodedRow]) -> bool:
 def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
     for row in rows:
         if row.split == "test":
-            report.exclude(f"the column split says test, {_UNUSED_TEST}", row.group.location)
+            report.exclude(_UNUSED_TEST_ROWS, row.group.location)
         elif row.split == "validation":
             reason = "the column split says validation, but that split is not used for validation"
             report.exclude(reason, row.group.location)

@@ -61,7 +61,7 @@ class DataReport:
         leaked_rows: The locations of the validation rows whose prompt is also trained on.
         dropped: For each reason, the locations of the rows that were dropped for it.
         ways_out: For some of these reasons, the advice if most rows are dropped.
-        exclusions: The reasons that are no faults: a row belongs to another split, or `--map label=` excludes it.
+        exclusions: The reasons that are no faults: a row is empty, is in another split, or `--map label=` excludes it.
         unusable_files: For each table that is left out, the reason and the number of rows that were read from it.
         notes: For each note to the user, the number of rows that it concerns. A note continues "In 3 rows, ...".
         left_out: A sentence for each file that is not used.
@@ -105,17 +105,20 @@ class DataReport:
             self.ways_out.setdefault(reason, way_out)
 
     def exclude(self, reason: str, location: str) -> None:
-        """Like `drop`, for a valid row that is not meant for training."""
+        """Like `drop`, for a row that is empty or is not meant for training."""
         self.drop(reason, location)
         self.exclusions.add(reason)
+
+    def count_excluded(self) -> int:
+        """Return the number of rows that `exclude` has noted."""
+        return sum(len(self.dropped[reason]) for reason in self.exclusions)
 
     def require_most_rows(self, name: str) -> None:
         """Raise ConfigError if over half of the rows of the data `name` are dropped. Excluded rows do not count."""
         faults = [(reason, rows) for reason, rows in self.drops_by_count() if reason not in self.exclusions]
-        num_excluded = sum(len(self.dropped[reason]) for reason in self.exclusions)
         num_unusable = self.unusable_files.total()
         num_lost = sum(len(rows) for _, rows in faults) + num_unusable
-        num_rows = self.rows - num_excluded + num_unusable
+        num_rows = self.rows - self.count_excluded() + num_unusable
         if not self.rows or num_lost <= num_rows / 2:
             return
         if num_unusable > num_lost / 2:

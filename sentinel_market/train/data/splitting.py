@@ -11,7 +11,6 @@ Groups with the same prompt stay in one split too, unless it is a *shared prompt
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
@@ -21,16 +20,13 @@ from typing import Final
 
 from blake3 import blake3
 
-from sentinel_market.engine.config.spec import PPM
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
-from sentinel_market.utils.errors import ConfigError
 
 DEFAULT_VALIDATION_PPM: Final = 50_000
 # A split misses its target if it is over this many times too large or too small.
 _FAR_FACTOR: Final = 3
 _MAX_UNDIVIDED_TOKENS: Final = 32
 _MIN_END_TOKENS: Final = 4
-_NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 _MAX_BRANCHES: Final = 4
 """A prefix with more continuations than this is generic, like a greeting, and does not identify a conversation."""
 _NEARLY_ALL: Final = 0.9
@@ -45,25 +41,6 @@ class HeldOut:
 
     groups: list[DocumentGroup]
     prompts: set[bytes]
-
-
-def parse_share(validation: object) -> int | None:
-    """Parse a `--validation` such as `0.1`, `10%` or `0` into parts per million. Return None if it names data.
-
-    Raises:
-        ConfigError: The value is a number outside [0, 1).
-    """
-    is_number = isinstance(validation, int | float) and not isinstance(validation, bool)
-    is_numeric_text = isinstance(validation, str) and _NUMBER.fullmatch(validation)
-    if not (is_number or is_numeric_text):
-        return None
-    text = str(validation)
-    share = float(text.removesuffix("%"))
-    if text.endswith("%"):
-        share /= 100
-    if not 0 <= share < 1:
-        raise ConfigError(f"--validation {text} is not a valid fraction; pass a value such as 0.1 or 0, or a file")
-    return max(1, round(share * PPM)) if share else 0
 
 
 def split_off_validation(

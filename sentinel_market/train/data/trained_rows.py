@@ -1,5 +1,7 @@
 """Remembers the rows in each corpus's training set. A later stage reads these rows last, and never validates on them.
 
+`sentinel evaluate` counts these rows among those that it measures.
+
 `data.prepare` saves one file for each corpus in the cache, named by the corpus's digest. The file is int64 of shape
 [n, 2]. An entry has the key of a group's fingerprint, prompt or row digest, and its `num_omitted`. Training reads a
 text from its beginning, so the smallest such number tells how many of the text's last tokens are still untrained.
@@ -83,6 +85,11 @@ class TrainedRows:
         order = np.lexsort((num_omitted, keys))
         self._keys = keys[order]
         self._num_omitted = num_omitted[order]
+
+    def __contains__(self, group: DocumentGroup) -> bool:
+        """Return whether the group's row is in a training set, as a whole or in part."""
+        keys = [_key(group.fingerprints[-1]), _key(group.row_digest)]
+        return not self._look_up(keys).keys().isdisjoint(keys)
 
     def separate(self, groups: list[DocumentGroup]) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
         """Return the trained groups and the untrained groups.

@@ -50,7 +50,7 @@ class Completion:
     """A model's completion of a prompt.
 
     Attributes:
-        text: The whole text without special tokens.
+        text: The whole text without the chat template's tokens, BOS, EOS and padding.
         answer: The final answer. It is empty if the reasoning is unfinished.
         reasoning: The thoughts before the final answer, without their markers.
         finished: Whether the model has ended the completion itself, before the limit on its tokens.
@@ -264,7 +264,7 @@ class TextGenerator:
         ids = tokens[:-1] if finished else tokens
         reasoning, answer = self.encoder.read_response(prompt, ids)
         return Completion(
-            text=self.encoder.decode(ids, skip_special_tokens=True),
+            text=self.encoder.decode_content(ids),
             answer=answer.strip() if self._strips_answers else answer,
             reasoning=reasoning,
             finished=finished,

@@ -25,6 +25,7 @@ from sentinel_market.train.data.tokenization.documents import Document, Document
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import count_token_bytes, load_tokenizer, saved_stop_ids
+from sentinel_market.train.data.trained_rows import TrainedRows
 from sentinel_market.train.data.truncation import cut_texts, truncate_examples
 from sentinel_market.train.evaluation.generation import Completion, Prompt, TextGenerator
 from sentinel_market.train.evaluation.progress import ProgressCounter
@@ -32,7 +33,7 @@ from sentinel_market.train.evaluation.run_format import apply_prompt_template, c
 from sentinel_market.train.evaluation.samples import answer_device, check_metrics, list_metrics, max_answer_tokens
 from sentinel_market.train.keywords import require_model_name
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.train.output.record import RECORD_FILE, STATE_FOLDER, RunSources
+from sentinel_market.train.output.record import RECORD_FILE, STATE_FOLDER, RunSources, read_record
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import escape_controls, format_count, shorten
@@ -41,6 +42,10 @@ _INSPECTED_ROWS: Final = 20
 _DEFAULT_MAX_TOKENS: Final = 200
 _DEFAULT_TEXT_LENGTH: Final = 2048
 """A model that was not trained here reads a long text in chunks of this many tokens."""
+_TRAINED: Final = "the text is also in the model's training set, so the score may be better than on new data"
+_MARKED_FOR_TRAINING: Final = (
+    "the column split says train, but all splits are measured; move the test rows to a file of their own"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,11 +143,12 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     if options.tokens and (options.metrics or options.metric_examples):
         raise ConfigError(f"--tokens {options.tokens} only stops a loss early; remove it, and use --metric-examples")
     source = open_source(data)
-    generator = _load_generator(require_model_name(model), answer_device(options))
+    name = require_model_name(model)
+    generator = _load_generator(name, answer_device(options))
     if options.chat_template:
         generator.tokenizer.chat_template = read_template_option(options.chat_template, generator.tokenizer)
         generator = replace(generator)  # `__post_init__` derives the encoder and the stop tokens again.
-    rows = _Rows(source, generator, options)
+    rows = _Rows(source, generator, options, _load_trained_rows(name))
     if options.metrics:
         return _evaluate_metrics(generator, rows, options)
     return _evaluate_loss(generator, rows, options)
@@ -151,8 +157,11 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
 class _Rows:
     """The rows to evaluate, with the report on those that are changed or dropped."""
 
-    def __init__(self, source: DataSource, generator: TextGenerator, options: TrainOptions) -> None:
+    def __init__(
+        self, source: DataSource, generator: TextGenerator, options: TrainOptions, trained: TrainedRows
+    ) -> None:
         self.report = DataReport(left_out=source.left_out)
+        self._trained = trained
         self._options = options
         self._num_usable = 0
         files, first_rows = _peek(source.evaluation_files)
@@ -164,6 +173,15 @@ class _Rows:
 
     def read(self) -> Generator[EncodedRow, None, None]:
         """Yield all rows, or a seeded sample of `metric_examples`. The report is complete when this ends or closes."""
+        with closing(self._rows):
+            for row in self._select():
+                if row.split == "train":
+                    self.report.notes[_MARKED_FOR_TRAINING] += 1
+                if row.group in self._trained:
+                    self.report.notes[_TRAINED] += 1
+                yield row
+
+    def _select(self) -> Iterator[EncodedRow]:
         limit = self._options.metric_examples
         if limit is None:
             yield from self._rows
@@ -339,6 +357,15 @@ def _make_answerable_samples(generator: TextGenerator, groups: list[DocumentGrou
     if groups and not samples:
         raise ConfigError(f"every prompt fills the model's context of {generator.max_length} tokens; shorten them")
     return samples
+
+
+def _load_trained_rows(name: str) -> TrainedRows:
+    """Return the training rows of all stages of a result, as far as this machine knows them. Other models have none."""
+    folder = expand_path(name)
+    if not (folder / RECORD_FILE).exists():
+        return TrainedRows([])
+    record = read_record(folder)
+    return TrainedRows({*record.source.earlier_data, record.spec.data.digest})
 
 
 def _load_generator(name: str, device: str) -> TextGenerator:

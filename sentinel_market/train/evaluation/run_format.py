@@ -1,4 +1,7 @@
-"""Applies the options in a result's `run.json`, such as `--map` and `--prompt`, to `evaluate` and `generate`."""
+"""Applies the options in a result's `run.json`, such as `--map` and `--prompt`, to `evaluate` and `generate`.
+
+Training on new data does not apply them, and gets a warning instead.
+"""
 
 from __future__ import annotations
 
@@ -29,20 +32,40 @@ def choose_column_map(rows: Sequence[Row], options: TrainOptions, run: RunSource
     """
     given = {"map": options.map, "prompt": options.prompt, "completion": options.completion}
     own_map = _parse(given)
-    inherited = {}
-    for name, value in (("map", run.map), ("prompt", run.prompt), ("completion", run.completion)):
-        # A template would override the column that the user's map names for its field.
-        if value and not given[name] and name not in own_map.main.values():
-            inherited[name] = value
+    omitted = _find_omitted(options, run)
+    # A template would override the column that the user's map names for its field.
+    replaced = {name: value for name, value in omitted.items() if name in own_map.main.values()}
+    inherited = {name: value for name, value in omitted.items() if name not in replaced}
+    notes = [f"Your --map replaces the run's {_format_flags(replaced)}; add that to keep it."] if replaced else []
     if not inherited:
-        return own_map, []
+        return own_map, notes
 
-    flags = shorten(" ".join(f"--{name} {shlex.quote(value)}" for name, value in inherited.items()))
+    flags = _format_flags(inherited)
     with suppress(ConfigError):  # The run's options may contradict the user's.
         combined_map = _parse(given | inherited)
         if any(_has_columns(row, combined_map) for row in rows):
-            return combined_map, [f"The rows are read as in training, with {flags}."]
-    return own_map, [f"The run's {flags} does not fit these rows, so they are read without it."]
+            return combined_map, [*notes, f"The rows are read as in training, with {flags}."]
+    return own_map, [*notes, f"The run's {flags} does not fit these rows, so they are read without it."]
+
+
+def check_repeated_format(options: TrainOptions, earlier: RunSources) -> list[str]:
+    """Return a warning if a run on new data omits the `--map`, `--prompt` or `--completion` of the run it builds on."""
+    omitted = _find_omitted(options, earlier)
+    if not omitted:
+        return []
+    return [
+        f"The earlier run had {_format_flags(omitted)}, which new data does not inherit. Repeat that if it applies."
+    ]
+
+
+def _find_omitted(options: TrainOptions, run: RunSources) -> dict[str, str]:
+    """Return the run's map and templates for which the options have no value."""
+    values = {"map": run.map, "prompt": run.prompt, "completion": run.completion}
+    return {name: value for name, value in values.items() if value and not getattr(options, name)}
+
+
+def _format_flags(values: dict[str, str]) -> str:
+    return " ".join(f"--{name} {shorten(shlex.quote(value))}" for name, value in values.items())
 
 
 def _parse(values: dict[str, str]) -> ColumnMap:

@@ -30,7 +30,7 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
-from sentinel_market.train.output.record import RECORD_FILE, RemovedObjectiveError, read_record
+from sentinel_market.train.output.record import RECORD_FILE, RemovedObjectiveError, RunSources, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import (
     ADAPTER_CONFIG_FILE,
@@ -82,6 +82,7 @@ class Adapter:
         name: Its origin, such as its absolute folder, or `NAME@COMMIT` on the Hub.
         tensors: The fp32 weights, by their names in a `peft` file. rsLoRA weights are rescaled to plain LoRA.
         spec: The run that has trained it, if that is known. It comes from the folder, so it is untrusted.
+        source: The map and the templates of that run, if its folder has a record. They are untrusted too.
         chat_template: The template that was saved with it, or "".
         warnings: Sentences about its training that the user should read.
     """
@@ -90,6 +91,7 @@ class Adapter:
     config: AdapterConfig
     tensors: Mapping[str, Tensor] = field(repr=False)
     spec: TrainSpec | None = field(default=None, repr=False)
+    source: RunSources = field(default_factory=RunSources, repr=False)
     chat_template: TemplateSource = ""
     warnings: tuple[str, ...] = ()
 
@@ -152,6 +154,7 @@ def read_adapter(name: str) -> Adapter:
         config=config,
         tensors={key: tensor.float() * (scale if ".lora_B." in key else 1) for key, tensor in tensors.items()},
         spec=record.spec if record else None,
+        source=record.source if record else RunSources(),
         chat_template=chat_template,
         warnings=bound_warnings(record.warnings) if record else (),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,9 +12,11 @@ from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.models.adapters import get_experts
 from sentinel_market.engine.models.architecture import get_meta_model, max_seq_len
 from sentinel_market.engine.models.layout import has_frozen_embedding
+from sentinel_market.train.data.parsing.field_templates import FieldTemplate
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import has_two_auto_classes, loads_with_wrapper
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _TEMPLATE: Final = """\
@@ -36,6 +39,8 @@ settings = GenerationConfig.from_pretrained(".", max_new_tokens={max_new_tokens}
 print(model({prompt!r}, generation_config=settings))
 ```
 
+{template_note}
+
 {quantization_note}
 
 {adapter_note}
@@ -55,6 +60,7 @@ _MULTIMODAL_LOADING: Final = """\
 network = AutoModelForImageTextToText.from_pretrained(".", dtype="float32"{arguments})
 model = pipeline("text-generation", network, tokenizer=".")"""
 """The card's code for loading a multimodal checkpoint, which `AutoModelForCausalLM` may not support."""
+_TEMPLATE_NOTE: Final = "The model was trained on prompts from this `--prompt` template, so write yours alike:"
 _LICENCE_NOTE: Final = " The licence of the base model applies to this model too."
 _ADAPTER_NOTE: Final = (
     "If the base model was saved by transformers 5, then version 4 misreads it without a warning. "
@@ -98,7 +104,8 @@ def model_card(record: RunRecord) -> str:
         licence=_LICENCE_NOTE if model.is_pretrained else "",
         warnings="\n\n".join(map(_format_warning, bound_warnings(record.warnings))),
         **_loading_fields(model, is_adapter=is_adapter),
-        prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
+        prompt=_make_example_prompt(record.source),
+        template_note=_describe_template(record.source.prompt),
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
         classes_note=_CLASSES_NOTE if is_adapter and has_two_auto_classes(model) else "",
@@ -106,6 +113,22 @@ def model_card(record: RunRecord) -> str:
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )
     return re.sub(r"\n{3,}", "\n\n", card)  # An empty note leaves no gap.
+
+
+def _make_example_prompt(source: RunSources) -> str | list[dict[str, str]]:
+    """Return the prompt of the card's code, inside the run's `--prompt` template if it has one."""
+    text = "Your question" if source.chat else "The start of a text"
+    with suppress(ConfigError):  # The template is empty, or a stranger's record has an invalid one.
+        pieces = FieldTemplate.parse("--prompt", source.prompt).pieces
+        names = [name for _, name, _ in pieces if name]
+        values = {name: text if len(names) == 1 else f"Your {name}" for name in names}
+        text = "".join(literal + values.get(name, "") for literal, name, _ in pieces)
+    return [{"role": "user", "content": text}] if source.chat else text
+
+
+def _describe_template(template: str) -> str:
+    """Return a note with an untrusted template as one line of an indented code block, which no character can end."""
+    return f"{_TEMPLATE_NOTE}\n\n    {escape_controls(template)}" if template else ""
 
 
 def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:

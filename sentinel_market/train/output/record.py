@@ -112,7 +112,7 @@ class TaskMetric:
         examples: The number of examples that have a score both before and after.
         total_examples: The number of answers in the validation set, or 0 if it is unknown.
         cut_off: How many of the trained model's scored answers have reached the token limit.
-        cut_off_before: The same for the model before the run.
+        cut_off_before: The same for the model before the run, or None if it is unknown.
         majority: The share of the examples that have the most common reference answer, or 0 if no reference is
             repeated or the metric uses no reference.
     """
@@ -121,7 +121,7 @@ class TaskMetric:
     examples: int
     total_examples: Annotated[int, _OMIT_UNSET] = 0
     cut_off: Annotated[int, _OMIT_UNSET] = 0
-    cut_off_before: Annotated[int, _OMIT_UNSET] = 0
+    cut_off_before: Annotated[int | None, Field(exclude_if=lambda count: count is None)] = None
     before: float
     after: float
     majority: float = 0.0
@@ -138,7 +138,10 @@ class TaskMetric:
         if self.majority >= _NOTABLE_MAJORITY:
             # This is the accuracy of a model that always gives the most common answer.
             text += f" (majority class: {100 * self.majority:.1f} %)"
-        if self.cut_off or self.cut_off_before:
+        if self.cut_off_before is None:
+            if self.cut_off:
+                text += f"; the token limit cut off {format_count(self.cut_off, 'answer')} after training"
+        elif self.cut_off or self.cut_off_before:
             text += f"; the token limit cut off {self.cut_off_before:,} answers before and {self.cut_off:,} after"
         return text
 

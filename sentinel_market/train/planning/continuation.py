@@ -24,6 +24,7 @@ from sentinel_market.engine.models.architecture import normalize_architecture
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
+from sentinel_market.train.evaluation.run_format import check_repeated_format
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.output.blobs import has_optimizer_state, read_checkpoint_blobs
 from sentinel_market.train.output.folder import find_base, find_numbering_base
@@ -239,7 +240,8 @@ def _prepare_second_stage(
     )
     model = normalize_architecture(replace(model, seq_len=run.request.model.seq_len))
     new_source = replace(run.source, adapter=source.adapter, warnings=source.warnings + run.source.warnings)
-    return replace(run, request=replace(run.request, model=model), source=new_source)
+    warnings = (*run.warnings, *check_repeated_format(options, source))
+    return replace(run, request=replace(run.request, model=model), source=new_source, warnings=warnings)
 
 
 def _prepare_same_data(earlier: EarlierRun, options: TrainOptions, *, dry_run: bool) -> PreparedRun:

@@ -20,9 +20,9 @@ from sentinel_market.train.data.estimate import SAMPLE_TOKENS, estimate_data
 from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list, open_sources
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.settings import DataSettings, MixSettings, RowSettings, SequenceSettings, SplitSettings
-from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.trained_rows import TrainedRows
+from sentinel_market.train.options import parse_share
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError, DiskError

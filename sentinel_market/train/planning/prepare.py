@@ -13,12 +13,11 @@ from sentinel_market.engine.models.architecture import with_token_ids
 from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
+from sentinel_market.train.evaluation.run_format import check_repeated_format
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
-from sentinel_market.train.metrics import parse_metric
-from sentinel_market.train.options import TrainOptions, given_or
+from sentinel_market.train.options import TrainOptions, given_or, parse_share
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.store import RunStore
@@ -56,9 +55,7 @@ def prepare_run(
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
     """
-    parse_share(options.validation)  # A wrong fraction or metric is reported before the first download.
-    for metric in options.metrics:
-        parse_metric(metric)
+    parse_share(options.validation)  # A wrong fraction is reported before the first download.
     if adapter is None and options.adapter:
         adapter = read_adapter(options.adapter)
     if adapter is not None:
@@ -103,6 +100,7 @@ def prepare_run(
         adapters.require_same_settings(model, fitted, options)
         adapter_warnings += adapters.list_warnings(adapter, fitted, options)
         model = fitted
+    format_warnings = check_repeated_format(options, adapter.source) if adapter else []
 
     source = RunSources(
         model=model.name,
@@ -136,7 +134,7 @@ def prepare_run(
         report=prepared.report,
         samples=tuple(prepared.samples),
         untrained_tokens=untrained,
-        warnings=(*prepared.report.warnings(), *adapter_warnings),
+        warnings=(*prepared.report.warnings(), *adapter_warnings, *format_warnings),
     )
 
 

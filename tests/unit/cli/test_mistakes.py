@@ -26,7 +26,11 @@ calls = [
     "tune('m', 'd', steps=1, tokens=5)",
     "tune('m', 'd', network=True, budget='much')",
     "tune(object(), 'd')",
+    "tune('m', 'd', method='full', quantization='nf4')",
+    "tune('m', 'd', validation=2)",
     "resume('m', steps=0)",
+    "resume('m', data='d', completion='{')",
+    "evaluate('m', 'd', map='zz')",
     "generate('m', 'Hi', temperature=-1)",
     "evaluate('m', 'd', metrics='math')",
 ]
@@ -36,7 +40,7 @@ for call in calls:
     except sentinel_market.UserError:
         assert "torch" not in sys.modules, call
 lines = ["tune m d --lr 1", "tune m d --steps 0", "job continue m --steps 0", "generate m p --max-tokens 0"]
-for line in [*lines, "evaluate m d --seq-len 0"]:
+for line in [*lines, "evaluate m d --seq-len 0", "tune m d --map zz", "evaluate m d --prompt {"]:
     try:
         cli.main(line.split())
     except SystemExit as exit:
@@ -71,6 +75,21 @@ def test_the_other_functions_do_the_same(name: str, arguments: list[str]) -> Non
         getattr(sentinel_market, name)("model", *arguments, max_new_tokens=5, device=0, tools=[])
 
 
+@pytest.mark.parametrize("refused_by_click", ["", "--steps many"])
+def test_wrong_values_contradictions_and_templates_are_named_together(
+    sentinel: CommandLine, refused_by_click: str
+) -> None:
+    flags = "--method full --quantization nf4 --target-modules q --map zz --prompt { --metric foo --validation 2"
+    output = sentinel("tune", "m", "d", *flags.split(), *refused_by_click.split(), code=2).output
+    for words in ("foo", "nf4", "--target-modules", "--map zz", "--prompt '{'", "--validation 2"):
+        assert sum(words in problem for problem in list_problems(output)) == 1, words
+
+
+def test_one_call_names_them_together_too() -> None:
+    with pytest.raises(UserError, match=r"(?s)foo.*nf4.*completion='\{'.*zz"):
+        sentinel_market.tune("m", "d", metrics="foo", method="full", quantization="nf4", map="zz", completion="{")
+
+
 def test_all_contradictions_are_named() -> None:
     with pytest.raises(UserError, match=r"(?s)--tokens 5.*--title.*--compile"):
         Options(tokens=5, steps=1, title="A run", compile=True)
@@ -80,7 +99,7 @@ def test_all_contradictions_are_named() -> None:
     ("flags", "expected"),
     [
         (
-            "--lr -1 --bf16 --objective=sft --prompt -x --steps many --lora-rank 0",
+            "--lr -1 --bf16 --objective=sft --prompt -x{a} --steps many --lora-rank 0",
             ["--learning-rate", "--precision", "--objective was removed", "'many'", "lora_rank is 0"],
         ),
         ("--steps many --method all", ["'many'", "'all'"]),

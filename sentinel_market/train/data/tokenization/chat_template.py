@@ -107,6 +107,21 @@ class ChatTemplate:
         known_end_tokens = self.special_tokens.intersection(KNOWN_END_TOKENS)
         self.end_tokens = {self.end_of_answer, str(tokenizer.eos_token), *known_end_tokens}
 
+    def find_own_tokens(self) -> set[str]:
+        """Return the special tokens that the template writes between turns, and those that end an answer.
+
+        A system message, such as a result's default one, may list labels. So only the text after a question counts.
+        """
+        question = Message("user", _PLACEHOLDER)
+        turns = [question, Message("assistant", _PLACEHOLDER), question]
+        written = self.prompt_suffix
+        # Some templates refuse a system message, and others move their default one to the last question.
+        for messages in ([Message("system", "."), *turns], turns):
+            with suppress(DropRowError, RefuseDataError):
+                written += self.render_prompt(messages).partition(_PLACEHOLDER)[2]
+                break
+        return {token for token in self.special_tokens if token in written}.union(self.end_tokens, self.call_end_tokens)
+
     def render_prompt(self, messages: Sequence[Message]) -> str:
         """Render messages with the generation prompt. Raises DropRowError or RefuseDataError if the template fails."""
         return self._render(ChatExample(tuple(messages)), add_generation_prompt=True)

@@ -102,7 +102,10 @@ class Encoder:
         self._end_ids = {token: self.tokenize(token)[-1] for token in self.template.end_tokens}
         self._eos_token = str(tokenizer.eos_token)
         added = tokenizer.backend_tokenizer.get_added_tokens_decoder()
-        self._hidden_ids = {index for index, token in added.items() if token.special and token.content not in MARKERS}
+        special_ids = {token.content: index for index, token in added.items() if token.special}
+        control_tokens = {*self.template.find_own_tokens(), *MARKERS, tokenizer.bos_token, tokenizer.pad_token}
+        self._control_ids = {index for token, index in special_ids.items() if token in control_tokens}
+        self._hidden_ids = {index for index in self._control_ids if added[index].content not in MARKERS}
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         special_pattern = "|".join(map(re.escape, sorted(self.template.special_tokens)))
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
@@ -125,11 +128,14 @@ class Encoder:
         with catch_tokenizer_errors():
             return list(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))
 
-    def decode(self, ids: Sequence[int], *, skip_special_tokens: bool = False) -> str:
+    def decode(self, ids: Sequence[int]) -> str:
         """Return the text of these tokens."""
-        options = {"skip_special_tokens": skip_special_tokens, "clean_up_tokenization_spaces": False}
         with catch_tokenizer_errors():
-            return str(self._tokenizer.decode(list(ids), **options))
+            return str(self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
+
+    def decode_content(self, ids: Sequence[int]) -> str:
+        """Decode without the chat template's tokens, BOS, EOS and padding. Other special tokens may be labels."""
+        return self.decode([token for token in ids if token not in self._control_ids])
 
     def read_response(self, prompt: Sequence[int], completion: Sequence[int]) -> Response:
         """Decode the completion of a prompt into its reasoning and its final answer."""
@@ -138,7 +144,7 @@ class Encoder:
         return split_reasoning(text, end_of_prompt)
 
     def _decode_with_markers(self, ids: Sequence[int]) -> str:
-        """Decode without special tokens, except for the markers of reasoning and tool calls."""
+        """Like `decode_content`, but keep the markers of reasoning and tool calls."""
         return self.decode([token for token in ids if token not in self._hidden_ids])
 
     def encode(self, example: Example) -> EncodedExample:

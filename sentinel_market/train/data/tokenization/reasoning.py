@@ -30,7 +30,7 @@ def split_reasoning(completion: str, prompt: str = "") -> Response:
     """Split a completion after its think block, or at gpt-oss's final channel. An unfinished thought has no answer.
 
     Args:
-        completion: The text with its `MARKERS`, and without other special tokens.
+        completion: The text with its `MARKERS`, and without the chat template's other tokens.
         prompt: The prompt or its end, decoded in the same way. Some chat templates open the thought themselves.
     """
     opened = _OPENED.search(prompt)

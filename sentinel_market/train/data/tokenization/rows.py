@@ -19,7 +19,7 @@ from blake3 import blake3
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, ExcludeRowError, NoDataError, RefuseDataError
 from sentinel_market.train.data.loading.files import BrokenLine, LineCounter, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
-from sentinel_market.train.data.parsing.cells import list_columns
+from sentinel_market.train.data.parsing.cells import is_empty, list_columns
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, find_text_columns, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
 from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
@@ -29,6 +29,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
+_EMPTY_ROW: Final = "all its cells are empty"
 _INSPECTED_ROWS: Final = 20
 _MAX_UNKNOWN_ROWS: Final = 10_000
 """A file that begins with this many rows of an unknown format is skipped, because a stream may never end."""
@@ -129,7 +130,7 @@ def _read_files(
                 yield row
         except NoDataError as error:
             left_out.append(error)
-            own_report.unusable_files[str(error)] = file_report.rows
+            own_report.unusable_files[str(error)] = file_report.rows - file_report.count_excluded()
             continue
         except GeneratorExit:
             own_report.add(file_report)
@@ -144,7 +145,8 @@ def _read_files(
         if not any(file.is_sample for file in files):  # The source has been read to its end.
             lines.require_few_broken()
     if not num_rows and own_report.dropped:
-        reason, _ = own_report.drops_by_count()[0]
+        reasons = (reason for reason, _ in own_report.drops_by_count() if reason != _EMPTY_ROW)
+        reason = next(reasons, _EMPTY_ROW)
         way_out = own_report.ways_out.get(reason, "correct the rows")
         raise NoDataError(f"no row of {name} can be used: {reason}; {way_out}")
     if not num_rows:
@@ -180,6 +182,10 @@ def _encode_file(
             continue
         full_row = flatten_openai_input(file_row)
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
+        if all(map(is_empty, full_row.values())):
+            report.exclude(_EMPTY_ROW, location)
+            has_layout = has_layout or bool(column_map.get_layout(full_row))
+            continue
         try:
             row = column_map.select(full_row)
         except DropRowError as error:

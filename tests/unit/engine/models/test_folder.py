@@ -96,7 +96,8 @@ ODD_FOLDERS = [
     refused("broken link", "is a broken link", remove(MODEL), link(MODEL, "gone")),
     refused("truncated file", "are damaged", truncate(MODEL, 20_000)),
     refused("empty file", "are damaged", truncate(MODEL, 0)),
-    refused("adapter", "--adapter", *AS_ADAPTER),
+    refused("adapter", "`sentinel tune` with its base model and --adapter", *AS_ADAPTER),
+    refused("adapter to evaluate", "merge_and_unload", *AS_ADAPTER),
     refused("adapter beside the file", "move adapter_config.json away", ADAPTER),
     # The tensors.
     loads("bf16", cast(torch.bfloat16), set_json(dtype="bfloat16")),

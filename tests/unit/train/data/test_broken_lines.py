@@ -25,7 +25,7 @@ JSON_LINE = b'{"text": "good"}\n'
 
 def read_texts(name: str, report: DataReport) -> Iterator[str]:
     rows = encode_files(name, open_source(name).train, column_map=ColumnMap(), encoder=ENCODER, report=report)
-    return (ENCODER.decode(row.group.documents[0].ids.tolist(), skip_special_tokens=True) for row in rows)
+    return (ENCODER.decode_content(row.group.documents[0].ids.tolist()) for row in rows)
 
 
 @pytest.mark.parametrize(

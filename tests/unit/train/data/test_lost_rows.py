@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import datasets
@@ -76,6 +77,24 @@ def test_the_rows_of_a_table_that_is_left_out_count(row: dict[str, str]) -> None
         run("data")
 
 
+@pytest.mark.parametrize(
+    ("name", "header", "row", "empty_row"),
+    [("a.csv", "prompt,completion\n", "q{},a\n", ",\n"), ("a.jsonl", "", '{{"text": "t{}"}}\n', '{"text": " "}\n')],
+)
+def test_empty_rows_do_not_count(name: str, header: str, row: str, empty_row: str) -> None:
+    rows = [row.format(number) + empty_row * 3 for number in range(4)]
+    prepared = run(write(name, header + "".join(rows)), validation=0)
+    assert len(marked_texts(prepared.corpus.train, TOKENIZER)) == 4
+    assert "and 11 more: all its cells are empty" in report_text(prepared)
+
+
+@pytest.mark.parametrize(("num_good", "problem"), [(2, "^3 of 5 rows"), (0, "^no row")])
+def test_empty_rows_do_not_hide_empty_answers(num_good: int, problem: str) -> None:
+    empty_rows = [{"prompt": "", "completion": ""}] * 9
+    with pytest.raises(ConfigError, match=f"{problem}.*the column completion is empty"):
+        run(make_rows(num_good) + make_rows(3, completion="") + empty_rows)
+
+
 def test_rows_that_the_user_excludes_do_not_count() -> None:
     rows = make_rows(4, correct=True) + make_rows(9, "wrong", correct=False)
     assert len(marked_texts(run(rows, mapping="label=correct", validation=0).corpus.train, TOKENIZER)) == 4
@@ -95,9 +114,26 @@ def test_a_test_split_is_used_only_if_it_is_named(form: str) -> None:
     prepared = run(data)
     assert "train" in read_validation(prepared)
     assert "held" not in read_validation(prepared) + " ".join(marked_texts(prepared.corpus.train, TOKENIZER))
-    assert "stays unused for `sentinel evaluate` unless --validation names it" in report_text(prepared)
+    advice = "a file of their own" if form == "column" else "unless --validation names it"
+    assert advice in report_text(prepared)
 
     asked = run(data, validation=data)
     assert read_validation(asked).count("held") == 30
     assert "stays unused" not in report_text(asked)
     assert form == "column" or "test" in open_source(data).evaluation_files[0].name
+
+
+@pytest.mark.parametrize("spelling", ["./all.jsonl", "{folder}/all.jsonl", "~/all.jsonl"])
+def test_any_path_of_the_file_names_its_test_rows(spelling: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(Path.cwd()))
+    data = write("all.jsonl", jsonl(make_rows(20, split="train") + make_rows(5, "held", split="test")))
+    prepared = run(data, validation=spelling.format(folder=Path.cwd()))
+    assert prepared.report.validation_from == "the rows of the test split"
+
+
+def test_the_report_does_not_ask_to_name_a_file_that_is_named() -> None:
+    rows = make_rows(20, split="train") + make_rows(5, "dev", split="validation") + make_rows(5, "held", split="test")
+    data = write("all.jsonl", jsonl(rows))
+    report = report_text(run(data, validation=data))
+    assert "split says test" in report
+    assert "unless --validation names it" not in report

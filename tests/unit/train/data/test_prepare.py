@@ -142,7 +142,7 @@ REFUSED = {
         'prompt\tcompletion\na\t"b\nc\td\te"\n',
         '{} has a misplaced " in or before line 3; quote the whole cell and write "" inside it',
     ),
-    "null.jsonl": ('{"text": null}', "no row of {} can be used: the column text is empty; correct the rows"),
+    "null.jsonl": ('{"text": null}', "no row of {} can be used: all its cells are empty; correct the rows"),
     "one.jsonl": (
         jsonl(ROWS[:1] * 5),
         "{} is too small",

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import TypeAdapter
 
 from sentinel_market import resume, tune
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown
+from sentinel_market.train.output.record import TaskMetric
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
@@ -42,6 +44,15 @@ def test_an_unreadable_reference_answer_gets_a_warning_and_none_is_cut_off() -> 
 def test_the_samples_shown_have_different_reference_answers() -> None:
     comparisons = [AnswerComparison(prompt="", expected=label, before="", after="") for label in "aaabac"]
     assert [comparison.expected for comparison in choose_shown(comparisons)] == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("known", "phrase"), [({}, "cut off 2 answers after training"), ({"cut_off_before": 0}, "0 answers before and 2")]
+)
+def test_a_missing_count_of_cut_off_answers_is_unknown(known: dict[str, int], phrase: str) -> None:
+    adapter = TypeAdapter(TaskMetric)
+    metric = adapter.validate_python({"name": "exact", "examples": 4, "before": 0, "after": 1, "cut_off": 2} | known)
+    assert phrase in str(adapter.validate_json(adapter.dump_json(metric)))
 
 
 def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
