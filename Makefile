@@ -185,7 +185,7 @@ test: setup-dev ## the contracts' tests, the quick unit tests, the README's comm
 test-slow: setup-dev ## the tests that make test leaves to make test-all
 	@$(MAKE) --no-print-directory test-python SLOW=only
 
-test-all: setup-dev ## make test and the slow tests; half an hour on two cores
+test-all: setup-dev ## make test and the slow tests; a quarter of an hour on two cores
 	@$(MAKE) --no-print-directory test-contracts
 	@$(MAKE) --no-print-directory test-python
 
@@ -200,7 +200,7 @@ test-python: setup-dev
 test-docs: setup-dev ## run the commands of all pages, and the examples, on a tiny model
 	@$(BIN)/python -m pytest -rfEP -m '' tests/e2e/test_docs.py tests/e2e/test_examples.py $(PYTEST_ARGS)
 
-test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prometheus, Chromium, llama.cpp and Ollama; it names those that are not installed
+test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prometheus and Chromium; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
 # The shared fixtures would import torch for nothing, and hide the settings of pip and npm in the user's home.

@@ -26,7 +26,7 @@ from sentinel_market.utils.amounts import parse_amount
 from testbed.network import PASSWORD
 from tests.support.command_line import CommandLine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.soak, pytest.mark.timeout(900)]
 ROUND_STEPS = 4
 
 
@@ -168,7 +168,6 @@ def test_each_check_of_the_demo_can_fail(demo: FinishedDemo) -> None:
         assert failure in "\n".join(find_failures(summary))
 
 
-@pytest.mark.soak
 def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     with running_demo(tmp_path) as process:
         wait_for_first_step(process)
@@ -180,7 +179,6 @@ def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     assert list_processes(tmp_path) == []
 
 
-@pytest.mark.soak
 def test_kill_9_leaves_no_process(tmp_path: Path) -> None:
     with running_demo(tmp_path) as process:
         wait_for_first_step(process)

@@ -15,7 +15,7 @@ from testbed.simulated_cuda import Gpu, gpu_environment
 from tests.support.command_line import BackgroundCommand
 from tests.unit.submitter.support import chat_rows
 
-pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.soak, pytest.mark.timeout(1800)]
 
 STEPS = 3
 

@@ -18,7 +18,7 @@ from sentinel_market.train.output.verify import find_changes
 from testbed.models import ALL_CONFIGS, write_model
 from tests.unit.submitter.support import chat_rows, write_rows
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 
 # The script trains once without a fault. Then it forks a process for each moment, which spares the imports.
 SPOT_MACHINES = """

@@ -128,6 +128,7 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
     assert len(answers) == 1
 
 
+@pytest.mark.soak
 @pytest.mark.live
 def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with LabNetwork(tmp_path / "network") as network:

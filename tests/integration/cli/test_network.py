@@ -37,6 +37,7 @@ def sentinel(tmp_path: Path) -> Iterator[CommandLine]:
         stop_network(tmp_path / "home")
 
 
+@pytest.mark.soak
 def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel: CommandLine) -> None:
     port = find_free_port()
     command = ("network", "up", "--detach", "--port", port, *COORDINATOR_ONLY, "--verifier", "0x" + "2" * 40)
@@ -89,6 +90,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert sentinel.json("status", "alice")[0]["stake"] == str(10**18)
 
 
+@pytest.mark.soak
 def test_a_new_protocol_or_new_numerics_wait_for_the_running_jobs(sentinel: CommandLine) -> None:
     verifier, submitter = new_key(), new_key()
     command = ("network", "up", "--detach", "--port", find_free_port(), "--verifier", verifier.address)

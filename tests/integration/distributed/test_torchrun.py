@@ -28,7 +28,7 @@ from testbed.models import chats, load_test_model, write_model
 from testbed.network import COORDINATOR, PASSWORD, WITHOUT_FEES, LabNetwork
 from tests.e2e.test_killed import assert_exact
 
-pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.soak, pytest.mark.timeout(900)]
 
 NAME = "ranks"
 
@@ -141,7 +141,6 @@ def test_fsdp2_ends_exactly_after_kill_9_of_a_rank_the_verifier_and_the_coordina
     assert_exact(network, spec, job())
 
 
-@pytest.mark.soak
 def test_a_verifier_audits_tensor_parallelism_by_the_same_command(network: LabNetwork, model: ModelSection) -> None:
     compute_class = native_class(Devices("cpu", 2, tensor_parallel=True))
     with (

@@ -101,6 +101,7 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     assert "pull the evidence again" in sentinel("case", "replay", folder, code=2).output
 
 
+@pytest.mark.soak
 @pytest.mark.live
 def test_one_verifier_of_three_lies(
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -47,6 +47,7 @@ def test_the_coordinator_loses_its_storage(market: Market, model: ModelSection, 
     assert market.client.get_job_file(market.job(job_id)) == spec
 
 
+@pytest.mark.soak
 @pytest.mark.live
 def test_a_verifier_restarts_from_its_disk_when_the_coordinator_has_lost_everything(
     market: Market, model: ModelSection
@@ -117,7 +118,9 @@ def wait_for_lost_samples(market: Market, job_id: str) -> list[Sample]:
     return list_held()
 
 
-@pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.live), pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.parametrize("replicas", [1, 2])
 def test_the_chain_undoes_records(
     model: ModelSection, tmp_path: Path, replicas: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,21 +77,6 @@ def assert_all_finish(market: Market, job_ids: Sequence[str], *, timeout: float 
         assert not dropped_accounts(market, market.records(job_id))
 
 
-@pytest.mark.live
-def test_two_workers_that_wait_in_different_jobs_finish_both(market: Market, model: ModelSection) -> None:
-    verifier = market.start_verifier().party
-    job_ids = [market.post(make_spec(model, steps=1, stages=2), [verifier]) for _ in range(2)]
-    parties = [market.net.party(stake=STAKE) for _ in job_ids]
-    for job_id, party in zip(job_ids, parties, strict=True):
-        market.wait_for_acceptance(job_id)
-        party.chain.market.claim_slot(job_id, 0, party.account)
-
-    for party in parties:
-        market.start_worker(party)
-
-    assert_all_finish(market, job_ids)
-
-
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(5))

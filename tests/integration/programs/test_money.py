@@ -76,9 +76,8 @@ def gas_cost(market: Market, party: Party, *, after_block: int) -> int:
     return gas * GAS_PRICE // 10**6
 
 
-@pytest.mark.parametrize(
-    ("attack", "burnt_deposits"), [(stay_silent, 1), pytest.param(leave_and_claim, 2, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("attack", "burnt_deposits"), [(stay_silent, 1), (leave_and_claim, 2)])
 def test_stalling_costs_the_attacker_at_least_a_tenth_of_the_loss(
     localnet: LocalNet,
     model: ModelSection,

@@ -31,9 +31,9 @@ from worker.trainer import StageTrainer
 pytestmark = pytest.mark.chain
 
 
-@pytest.mark.parametrize(
-    "resumes", [pytest.param(False, marks=pytest.mark.live), pytest.param(True, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.parametrize("resumes", [False, True])
 def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
     localnet: LocalNet, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
 ) -> None:

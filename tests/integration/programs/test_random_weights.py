@@ -23,6 +23,7 @@ from tests.integration.programs.checks import assert_complete, dropped_accounts
 pytestmark = pytest.mark.chain
 
 
+@pytest.mark.soak
 @pytest.mark.live
 def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, tmp_path: Path) -> None:
     folder = tmp_path / "untrained"

@@ -6,13 +6,9 @@ import argparse
 import shutil
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from testbed.servers import find_haproxy, find_postgres, find_seaweedfs
-
-_NO_TESTS = 5
-"""The exit code of pytest if nothing is selected."""
 
 
 def main(arguments: list[str]) -> int:
@@ -27,11 +23,12 @@ def main(arguments: list[str]) -> int:
         "proxy": (find_haproxy(), "HAProxy (Debian's package haproxy)"),
         "prometheus": (shutil.which("promtool"), "promtool (Debian's package prometheus)"),
         "browser": (shutil.which("chromium"), "Chromium (Debian's package chromium)"),
-        "gguf": (
+    }
+    if options.soak:
+        services["gguf"] = (
             shutil.which("convert_hf_to_gguf.py") and shutil.which("llama-server") and shutil.which("ollama"),
             "llama.cpp with its converter, and Ollama (conda-forge's llama.cpp=8646 and ollama, in two environments)",
-        ),
-    }
+        )
     missing = [mark for mark, (program, _) in services.items() if program is None]
     for mark in missing:
         sys.stderr.write(f"Not tested, because it is not installed: {services[mark][1]}.\n")
@@ -42,14 +39,8 @@ def main(arguments: list[str]) -> int:
     selection = "soak" if options.soak else "not soak"
     for mark in missing:
         selection += f" and not {mark}"
-    command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), *pytest_arguments, "-m"]
-    # The tests of GGUF compute on one core, while the others mostly wait for their servers.
-    with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(subprocess.run, [*command, f"{selection} and gguf"], stdout=subprocess.PIPE, text=True)
-        code = subprocess.call([*command, f"{selection} and not gguf"])
-    gguf = running.result()
-    sys.stdout.write(gguf.stdout)
-    return max({code, gguf.returncode} - {_NO_TESTS}, key=abs, default=_NO_TESTS)
+    folder = str(Path(__file__).parent)
+    return subprocess.call([sys.executable, "-m", "pytest", folder, *pytest_arguments, "-m", selection])
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ from testbed.servers import ROOT, run_server
 from testbed.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 from tests.support.own_tokenizers import HARD_TEXT, train_tokenizer
 
-pytestmark = [pytest.mark.gguf, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.gguf, pytest.mark.soak, pytest.mark.timeout(900)]
 
 EXAMPLE = ROOT / "examples" / "classification"
 ROWS = [json.loads(line) for line in (EXAMPLE / "validation.jsonl").read_text().splitlines()]
@@ -219,12 +219,12 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
     [
         ("gpt-2", "llama"),
         ("bytes", "llama"),
-        pytest.param("llama-bpe", "gemma", marks=pytest.mark.soak),
-        pytest.param("llama-bpe with a start token", "gemma3_text", marks=pytest.mark.soak),
-        pytest.param("smollm", "phi3", marks=pytest.mark.soak),
-        pytest.param("dbrx", "gpt2", marks=pytest.mark.soak),
-        pytest.param("gpt-2", "qwen3", marks=pytest.mark.soak),
-        pytest.param("qwen2", "qwen3", marks=pytest.mark.soak),
+        ("llama-bpe", "gemma"),
+        ("llama-bpe with a start token", "gemma3_text"),
+        ("smollm", "phi3"),
+        ("dbrx", "gpt2"),
+        ("gpt-2", "qwen3"),
+        ("qwen2", "qwen3"),
     ],
 )
 def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(

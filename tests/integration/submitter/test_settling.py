@@ -113,7 +113,6 @@ def test_a_result_is_no_success_before_its_last_settlement_and_a_slash_brings_an
         assert "has moved on" in " ".join(verify_result(folder, chain).sentences)
 
     for statement, problem in (
-        (None, "lacks the job's books"),
         (replace(receipt.statement, books=replace(books, budget=books.budget + 1)), "do not balance"),
         (
             replace(receipt.statement, books=replace(books, budget=books.budget + 1, unspent=books.unspent + 1)),

@@ -68,13 +68,14 @@ def assert_tight_bound(estimate: int) -> None:
     assert estimate / 3 < peak <= estimate
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "kind", "seq_len"),
     [
         ("llama", "bf16", 64),
-        soak("llama", "portable", 64),
-        soak("experts", "bf16", 8192),
-        soak("experts", "portable", 64),
+        ("llama", "portable", 64),
+        ("experts", "bf16", 8192),
+        ("experts", "portable", 64),
     ],
 )
 @on_gpu(LARGE_CARD)

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 SETUP = Setup(stages=2, replicas=3, rounds=20)
 
 
+@pytest.mark.soak
 def test_the_ema_check_finds_the_cheats_and_without_it_the_verifier_changes_nothing(tmp_path: Path) -> None:
     runs = {case: start_run(case, SETUP, tmp_path) for case in ("clean", "undefended", "ema", "control")}
     train_side_by_side(runs, seconds=float("inf"))

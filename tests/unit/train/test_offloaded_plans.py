@@ -13,7 +13,6 @@ from sentinel_market.node.estimates.machines import job_workload, memory_plans
 from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import list_local_plans
 from testbed.machines import MACHINES
-from tests.support.variants import soak
 
 pytestmark = pytest.mark.slow
 
@@ -39,14 +38,15 @@ def test_other_full_training_does_not_stream() -> None:
     assert [plan.group for plan in memory_plans(synchronous, CARD, "worker")] == [memory.RESIDENT]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "kind", "optimizer", "rows", "is_tied"),
     [
         ("4B", "bf16", "muon", 2, False),
-        soak("4B", "bf16", "adamw", 32, True),
-        soak("4B", "portable", "muon", 4, True),
-        soak("1.1B", "portable", "adamw", 4, False),
-        soak("1.1B", "fp32", "adamw", 32, False),
+        ("4B", "bf16", "adamw", 32, True),
+        ("4B", "portable", "muon", 4, True),
+        ("1.1B", "portable", "adamw", 4, False),
+        ("1.1B", "fp32", "adamw", 32, False),
     ],
 )
 def test_a_step_stays_within_its_plan(name: str, kind: str, optimizer: str, rows: int, is_tied: bool) -> None:

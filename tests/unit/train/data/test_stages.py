@@ -104,7 +104,7 @@ STAGE = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @settings(
     max_examples=60,
     phases=[Phase.generate],
