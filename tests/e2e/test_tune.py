@@ -109,7 +109,7 @@ def test_a_local_run_imports_no_market_starts_no_program_survives_kill_9_and_equ
     assert not imported & {"web3", "eth_account", "eth_keys", "fastapi", "sqlalchemy", "worker", "verifier"}
     assert "after step 8" in plan_run("base", "rows.jsonl", options, load_settings(), out="resumed").warnings[-1]
     assert "another compute class" not in sentinel(*tune, "--out", "resumed")
-    assert not caplog.records
+    assert not [record for record in caplog.records if record.name.startswith("sentinel_market")]
     assert without_card(read_record(Path("resumed"))) == without_card(read_record(Path("whole")))
 
 

@@ -12,6 +12,7 @@ import pytest
 from sentinel_market.coordinator.services import retention
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.utils.blobs import digest_blob
 from testbed.localnet import Party
@@ -190,6 +191,21 @@ def test_a_successor_keeps_its_pools_storage_fee_and_backers_read_both_jobs(part
         assert server.client(backer).get_blob(job.id, stage, max_bytes=999)
     # The successor has no step, so its start is the run's result.
     assert stage in retention._list_results(server.running.app.state.coordinator, second.read(), "0" * 64, digests=[])
+
+
+def test_a_copy_is_not_refused_because_the_cache_has_missed_an_acceptance(parties: Parties, server: Server) -> None:
+    earlier = Earlier(parties, server)
+    earlier.pay()
+    job = earlier.post_next()
+    jobs = server.running.app.state.coordinator.jobs
+    find_job = jobs.find_job
+
+    async def find_stale_job(job_id: str) -> Job:
+        found = await find_job(job_id)
+        return replace(found, rounds=0) if job_id == earlier.job.id else found
+
+    with patch.object(jobs, "find_job", find_stale_job):
+        assert earlier.copy(job) == 200
 
 
 def test_a_copy_must_fit_the_storage_that_the_job_pays_for(parties: Parties, server: Server) -> None:
