@@ -99,9 +99,11 @@ def make_start(random: Random, layout: StageLayout) -> Checkpoint:
 def post_unusual_job(random: Random, models: list[ModelSection], directory: Path) -> ScriptedJob:
     settings = random.choice(SHAPES) | {name: random.choice(values) for name, values in SETTINGS.items()}
     stages, local_steps = settings.get("stages", 1), settings.get("local_steps", 1)
-    model = random.choice(models)
+    model = random.choice(models[1:])
     if stages > 1:
         settings["activation_bits"] = random.choice([None, 8, 4])
+    elif local_steps == 1 and random.random() < 0.3:
+        model = models[0]
     if local_steps > 1 and random.random() < 0.25:
         settings["bits"] = 1
     layouts = [StageLayout(model, stage, stages, get_parameter_specs(model, stage, stages)) for stage in range(stages)]
