@@ -1,15 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
 import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
 import {Config} from "./libraries/Config.sol";
-import {LeaseId, RoundRecords} from "./libraries/RoundRecords.sol";
+import {LeaseId} from "./libraries/RoundRecords.sol";
 import {Market} from "./Market.sol";
 import {StakeVault} from "./StakeVault.sol";
 import {VerifierRegistry} from "./VerifierRegistry.sol";
 
 /// @title Court
-/// @notice Slashes a worker on the report of one of the job's verifiers, which other verifiers have countersigned.
+/// @notice Slashes a worker on the report of the job's verifier, which other verifiers have countersigned.
 /// @dev A slash takes half of what the job has reserved. The signers share a fifth of that, and the rest is burnt.
 /// Deploying the court deploys the registry, the market and the vault too. Nobody can replace any of them afterwards.
 /// The addresses of the market's libraries are part of the court's creation code, so they are deployed first.
@@ -28,6 +29,7 @@ contract Court is EIP712 {
             "Report(bytes32 job,LeaseId accused,address key,address reporter,bytes32 violation,bytes32 evidence)"
             "LeaseId(uint16 slot,uint32 lease)"
         );
+    bytes32 private constant LEASE_TYPEHASH = keccak256("LeaseId(uint16 slot,uint32 lease)");
     uint128 private constant REWARD_DIVISOR = 5;
 
     VerifierRegistry public immutable registry;
@@ -48,7 +50,8 @@ contract Court is EIP712 {
 
     error BadConfig(string field);
     error WrongCountersignerCount(uint256 given, uint256 expected);
-    error ReporterCannotCountersign(address reporter);
+    error WrongSignatureCount(uint256 given, uint256 expected);
+    error DuplicateSigner(address signer);
 
     constructor(Config memory config) EIP712("Sentinel Court", "1") {
         _validateConfig(config);
@@ -59,7 +62,7 @@ contract Court is EIP712 {
     }
 
     /// @notice Slashes and bans the worker of a lease, and rewards the signers. Anybody may call it.
-    /// @param countersigners Exactly `countersignatures` admitted verifiers, in ascending order.
+    /// @param countersigners Exactly `countersignatures` admitted verifiers other than the reporter.
     /// @param signatures One for each countersigner. All sign `reportDigest(report)`, each with a key of its own.
     function slash(
         Report calldata report,
@@ -68,14 +71,15 @@ contract Court is EIP712 {
         bytes[] calldata signatures
     ) external {
         address[] memory signers = _listSigners(report.reporter, countersigners);
+        if (signatures.length != countersignatures) revert WrongSignatureCount(signatures.length, countersignatures);
         bytes32 caseId = reportDigest(report);
-        registry.requireSigned(signers, signers.length, caseId, _prepend(reporterSignature, signatures));
+        _requireSigned(signers, caseId, _prepend(reporterSignature, signatures));
         _carryOut(report, caseId, countersigners, signers);
     }
 
     /// @notice Returns the EIP-712 digest that the reporter and the countersigners sign.
     function reportDigest(Report calldata report) public view returns (bytes32) {
-        bytes32 accused = RoundRecords.hashLease(report.accused);
+        bytes32 accused = keccak256(abi.encode(LEASE_TYPEHASH, report.accused));
         bytes memory head = abi.encode(REPORT_TYPEHASH, report.job, accused);
         bytes memory tail = abi.encode(report.key, report.reporter, report.violation, report.evidence);
         return _hashTypedDataV4(keccak256(bytes.concat(head, tail)));
@@ -103,12 +107,23 @@ contract Court is EIP712 {
     ) private view returns (address[] memory signers) {
         uint256 count = countersigners.length;
         if (count != countersignatures) revert WrongCountersignerCount(count, countersignatures);
-        registry.requireGroup(countersigners);
         signers = new address[](count + 1);
         signers[0] = reporter;
         for (uint256 i = 0; i < count; ++i) {
-            if (countersigners[i] == reporter) revert ReporterCannotCountersign(reporter);
             signers[i + 1] = countersigners[i];
+        }
+    }
+
+    /// @dev Each signer must be admitted, and sign itself or by its hot key. No account and no key may sign twice.
+    function _requireSigned(address[] memory signers, bytes32 caseId, bytes[] memory signatures) private view {
+        address[] memory keys = new address[](signers.length);
+        for (uint256 i = 0; i < signers.length; ++i) {
+            keys[i] = ECDSA.recover(caseId, signatures[i]);
+            registry.requireAdmitted(signers[i]);
+            vault.requireActsFor(signers[i], keys[i]);
+            for (uint256 j = 0; j < i; ++j) {
+                if (signers[j] == signers[i] || keys[j] == keys[i]) revert DuplicateSigner(signers[i]);
+            }
         }
     }
 

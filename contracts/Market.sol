@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
 import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {SafeCast} from "@openzeppelin/contracts/utils/math/SafeCast.sol";
+import {BitMaps} from "@openzeppelin/contracts/utils/structs/BitMaps.sol";
 import {EnumerableSet} from "@openzeppelin/contracts/utils/structs/EnumerableSet.sol";
 import {IReservations} from "./interfaces/IReservations.sol";
 import {Config} from "./libraries/Config.sol";
@@ -15,12 +15,11 @@ import {
     JobStates,
     Lease,
     MarketState,
-    NEVER,
     StoredPosition
 } from "./libraries/JobStates.sol";
 import {Bounds, JobTerms, Terms} from "./libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, RoundRecords} from "./libraries/RoundRecords.sol";
-import {PayrollTotals, Sample, Samples, Settlement, StepTotals} from "./libraries/Samples.sol";
+import {Settlement, StepTotals} from "./libraries/Settlements.sol";
 import {Payroll} from "./Payroll.sol";
 import {Reservations} from "./Reservations.sol";
 import {StakeVault} from "./StakeVault.sol";
@@ -30,15 +29,16 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 /// @notice Keeps fine-tuning jobs, the workers that claim their slots, and the round records that pay them.
 /// @dev The life of a job:
 /// 1. `postJob` escrows the budget. The job has one slot for each pipeline stage of each replica.
-/// 2. The verifiers accept the job with their first round record, which pays their start fees.
+/// 2. The job's verifier accepts the job with its first round record, which pays the start fee.
 /// 3. `claimSlot` reserves a worker's stake. A claim is a "lease".
-/// 4. `closeRound` takes further records, and drops leases. It pays a single replica, and holds a swarm's pay.
+/// 4. `closeRound` takes further records, holds the pay for their steps, and drops leases.
 /// 5. `settle` decides held pay, also after the job's end.
 /// 6. `refundJob` returns the rest of the budget. A job closes at its deadline, or after a day without any worker.
 /// The rules of pay are in the linked library `Payroll`, and those of leases and stake in `Reservations`.
 /// `Terms` are taken in memory, because reading them from calldata would exceed the limit on the size of the code.
 /// The vault holds all money. Amounts are in the token's base units, and times are in seconds.
-contract Market is EIP712, IReservations {
+contract Market is IReservations {
+    using BitMaps for BitMaps.BitMap;
     using EnumerableSet for EnumerableSet.Bytes32Set;
     using JobStates for JobState;
     using JobStates for Lease;
@@ -58,7 +58,8 @@ contract Market is EIP712, IReservations {
         StepTotals steps;
         uint128 reserved; // The stake that the job reserves now. A slash takes half of it.
         uint40 reservedUntil; // When that stake is free if nothing else happens, or 0 if there is none.
-        uint32 newestSample; // Or 0.
+        uint40 heldSince; // When its held pay began, or was last settled in part. It is 0 without held pay.
+        uint32 passes; // The settlements that have released some of its pay.
         bool slashed;
     }
 
@@ -100,9 +101,9 @@ contract Market is EIP712, IReservations {
     error RecordTooLarge();
 
     /// @dev The court checks the config and creates the market.
-    constructor(Config memory config) EIP712("Sentinel Market", "1") {
+    constructor(Config memory config) {
         vault = new StakeVault(config.token, msg.sender, config.slashablePeriod);
-        registry = new VerifierRegistry(config.owner, vault);
+        registry = new VerifierRegistry(config.owner);
         court = msg.sender;
         coordinator = config.coordinator;
         coordinatorFeeBps = config.coordinatorFeeBps;
@@ -120,7 +121,7 @@ contract Market is EIP712, IReservations {
     /// @param salt Tells apart a submitter's jobs with equal terms.
     function postJob(Terms memory terms, bytes32 salt) external returns (bytes32 jobId) {
         terms.validate(bounds, minStake, minDeposit);
-        registry.requireGroup(terms.verifiers);
+        registry.requireAdmitted(terms.verifier);
         jobId = jobIdOf(terms, msg.sender, salt);
         JobState storage state = _state.jobs[jobId];
         Job storage job = state.job;
@@ -185,18 +186,18 @@ contract Market is EIP712, IReservations {
         _scheduleClose(state);
     }
 
-    /// @notice Appends a round record to its job, books its work, and drops leases. Anybody may call it.
-    /// @param signatures One entry for each verifier, in the order of the terms. It is empty if one has not signed.
-    function closeRound(RoundRecord calldata record, bytes[] calldata signatures) external returns (bytes32 digest) {
-        JobState storage state = _requireJob(record.job);
+    /// @notice Appends a round record to its job, holds the pay for its work, and drops leases.
+    /// @dev The sender is the job's verifier or its hot key.
+    /// @return digest The hash of the record, which is the parent of the next record.
+    function closeRound(RoundRecord calldata record) external returns (bytes32 digest) {
+        JobState storage state = _requireOwnJob(record.job);
         Job storage job = state.job;
         uint40 endsAt = _jobEndsAt(state);
         if (_now() >= endsAt) revert JobHasEnded(endsAt);
         if (record.parent != job.newestRecord) revert WrongParent(job.newestRecord);
         if (!record.fits(state.terms.slotCount())) revert RecordTooLarge();
-        digest = recordDigest(record);
-        registry.requireSigned(state.terms.verifiers, state.terms.threshold, digest, signatures);
 
+        digest = keccak256(abi.encode(record));
         emit RoundClosed(record.job, digest, job.newestRecordBlock, record);
         job.newestRecord = digest;
         job.newestRecordBlock = uint48(block.number);
@@ -212,18 +213,17 @@ contract Market is EIP712, IReservations {
         if (record.dropped.length != 0) _dropLeases(state, record);
     }
 
-    /// @notice Releases, freezes or burns the pay of a closed sample, and pays the verifiers for its steps.
-    /// @dev Anybody may call it, at any time. It never returns pay, so the verifiers' word gains a submitter nothing.
-    /// @param signatures As for `closeRound`.
-    function settle(Settlement calldata settlement, bytes[] calldata signatures) external {
-        JobState storage state = _requireJob(settlement.job);
-        Payroll.settle(state, _deployment(), settlement, settlementDigest(settlement), signatures);
+    /// @notice Releases, freezes or burns held pay, and pays the verifier for those steps. It has no deadline.
+    /// @dev The sender is the job's verifier or its hot key. A settlement never returns pay, so the verifier's word
+    /// gains a submitter nothing. It moves at most the steps that are still held, since a slash may have come first.
+    function settle(bytes32 jobId, Settlement[] calldata settlements) external {
+        Payroll.settle(_requireOwnJob(jobId), _deployment(), settlements);
     }
 
-    /// @notice The registry's owner releases a sample's held or frozen pay to the worker, or returns it.
-    /// @dev It reverts until one slashable period after the job's end. The verifiers earn nothing by it.
-    function resolveSample(bytes32 jobId, uint32 number, bool release) external {
-        Payroll.resolve(_requireJob(jobId), _deployment(), number, release);
+    /// @notice The registry's owner releases all held or all frozen pay of an account, or returns it to the budget.
+    /// @dev It reverts until one slashable period after the job's end. The verifier earns nothing by it.
+    function resolvePay(bytes32 jobId, address worker, bool frozen, bool release) external {
+        Payroll.resolve(_requireJob(jobId), _deployment(), worker, frozen, release);
     }
 
     /// @notice Bans the account of a lease, takes half of what it has reserved in the job, and returns its held and
@@ -274,17 +274,6 @@ contract Market is EIP712, IReservations {
         return _unrefundedJobs.values(start, end);
     }
 
-    /// @notice Lists up to `count` samples of a job, from the number `first` on. Numbers count from 1.
-    function listSamples(bytes32 jobId, uint32 first, uint32 count) external view returns (Sample[] memory samples) {
-        JobState storage state = _requireJob(jobId);
-        bool hasEnded = _now() >= _jobEndsAt(state);
-        uint256 remaining = Math.saturatingSub(state.job.payroll.numSamples + 1, first);
-        samples = new Sample[](Math.min(count, remaining));
-        for (uint32 i = 0; i < samples.length; ++i) {
-            samples[i] = Payroll.getSample(state, first + i, hasEnded);
-        }
-    }
-
     /// @notice Lists the leases that a worker holds now, in all jobs.
     function listHeldLeases(address worker) external view returns (Lease[] memory held) {
         Claim[] storage claims = _state.claims[worker];
@@ -318,6 +307,24 @@ contract Market is EIP712, IReservations {
         }
     }
 
+    /// @notice Lists the positions of all accounts that have claimed a slot of a job, from `start` to before `end`.
+    function listJobPositions(
+        bytes32 jobId,
+        uint256 start,
+        uint256 end
+    ) external view returns (Position[] memory positions) {
+        address[] storage workers = _requireJob(jobId).workers;
+        positions = new Position[](Math.saturatingSub(Math.min(end, workers.length), start));
+        for (uint256 i = 0; i < positions.length; ++i) {
+            positions[i] = getPosition(jobId, workers[start + i]);
+        }
+    }
+
+    /// @notice Tells whether the settlement with this number has applied to a job.
+    function hasSettlement(bytes32 jobId, uint32 number) external view returns (bool) {
+        return _state.jobs[jobId].settlements.get(number);
+    }
+
     /// @inheritdoc IReservations
     function reservedStake(address worker) external view returns (uint128) {
         return Reservations.reservedStake(_state, _deployment(), worker);
@@ -332,29 +339,20 @@ contract Market is EIP712, IReservations {
         position.steps = StepTotals(stored.held, stored.released, stored.frozen, stored.burnt, stored.returned);
         position.reservedUntil = Reservations.reservedUntil(state, _deployment(), worker);
         if (position.reservedUntil != 0) position.reserved = Reservations.stakeOf(state, stored);
-        position.newestSample = stored.newestSample;
+        if (stored.held != 0) position.heldSince = stored.heldSince;
+        position.passes = stored.passes;
         position.slashed = stored.slashed;
     }
 
     /// @notice Returns the id that a job gets. It differs between chains and between deployments.
     function jobIdOf(Terms memory terms, address submitter, bytes32 salt) public view returns (bytes32) {
-        return keccak256(abi.encode(_domainSeparatorV4(), terms, submitter, salt));
+        return keccak256(abi.encode(block.chainid, address(this), terms, submitter, salt));
     }
 
     /// @notice Returns the cost of all steps, with all fees.
     function budgetOf(Terms memory terms) public view returns (uint128) {
         uint128 pay = terms.wholePay().toUint128();
         return pay + Payroll.feeOn(pay, coordinatorFeeBps) + terms.storageFee;
-    }
-
-    /// @notice Returns the EIP-712 digest that the verifiers sign. It is also the parent of the next record.
-    function recordDigest(RoundRecord calldata record) public view returns (bytes32) {
-        return _hashTypedDataV4(record.hashStruct());
-    }
-
-    /// @notice Returns the EIP-712 digest that the verifiers sign to settle a sample.
-    function settlementDigest(Settlement calldata settlement) public view returns (bytes32) {
-        return _hashTypedDataV4(Samples.hashStruct(settlement));
     }
 
     /// @dev Dropping a lease that has left must not restart the day for which a job without workers stays open.
@@ -377,16 +375,9 @@ contract Market is EIP712, IReservations {
     function _describeJob(JobState storage state) private view returns (Job memory job) {
         job = state.job;
         uint40 endsAt = _jobEndsAt(state);
-        job.lacksVerifiers = endsAt < job.endsAt;
+        job.lacksVerifier = endsAt < job.endsAt;
         job.closesAt = JobStates.earlier(job.closesAt, endsAt);
         job.endsAt = endsAt;
-        PayrollTotals memory payroll = job.payroll;
-        if (_now() >= endsAt) payroll.closedSamples = payroll.numSamples;
-        payroll.nextClosingAt = NEVER;
-        if (payroll.closedSamples < payroll.numSamples) {
-            uint32 oldest = payroll.closedSamples + 1;
-            payroll.nextClosingAt = Samples.ripeAt(state.samples[oldest], job.recordedSteps, state.terms.steps);
-        }
     }
 
     function _describeLease(
@@ -406,6 +397,13 @@ contract Market is EIP712, IReservations {
     function _requireJob(bytes32 jobId) private view returns (JobState storage state) {
         state = _state.jobs[jobId];
         if (state.job.submitter == address(0)) revert UnknownJob(jobId);
+    }
+
+    /// @dev Reverts unless the sender acts for the job's verifier, and that verifier is still admitted.
+    function _requireOwnJob(bytes32 jobId) private view returns (JobState storage state) {
+        state = _requireJob(jobId);
+        vault.requireActsFor(state.terms.verifier, msg.sender);
+        registry.requireAdmitted(state.terms.verifier);
     }
 
     function _requireOpenJob(bytes32 jobId) private view returns (JobState storage state) {

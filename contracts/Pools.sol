@@ -22,7 +22,7 @@ import {PoolAccount} from "./PoolAccount.sol";
 /// 2. Backers `pledge` until the closing time. While the pool is not full, `refund` returns a whole pledge.
 /// 3. The organizer calls `postJob` on the full pool, and again after a rejection, for a day after it was filled.
 /// 4. The organizer can close the job at the market. Anybody can close a stalled job with `checkStall`.
-/// 5. If the job ends early, the organizer has some days for `postSuccessor`, which leads back to step 4.
+/// 5. If the job leaves money for more steps, the organizer has some days for `postSuccessor`. Step 4 follows.
 /// 6. Once no job runs and none can be posted, `refund` returns each backer's share of what is left.
 ///    While any job has held or frozen pay, that is an advance, and the backer can call `refund` again.
 /// Amounts are in the token's base units, and times are in seconds.
@@ -52,7 +52,8 @@ contract Pools is EIP712, ReentrancyGuardTransient {
     /// @dev What a pool needs of a job's terms. `Market.getJob` has them too, but its gas grows with the slots.
     struct Posting {
         uint32 steps;
-        bytes32 securityHash;
+        address verifier;
+        uint96 deposit;
     }
 
     struct Pledge {
@@ -63,7 +64,7 @@ contract Pools is EIP712, ReentrancyGuardTransient {
     }
 
     bytes32 private constant APPROVAL_TYPEHASH = keccak256(
-        "Approval(uint64 pool,bytes32 predecessor,uint96 stake,address[] verifiers,uint8 threshold,uint96 deposit)"
+        "Approval(uint64 pool,bytes32 predecessor,address verifier,uint96 stake,uint96 deposit)"
     );
     uint256 private constant BPS = 10_000;
     uint256 private constant MAX_JOBS = 5;
@@ -186,10 +187,10 @@ contract Pools is EIP712, ReentrancyGuardTransient {
         return _post(number, _terms[number]);
     }
 
-    /// @notice The organizer continues a job that has ended early, with the pool's remaining money.
-    /// @dev Only the verifiers can read the job file, and so they check that it continues the same run.
+    /// @notice The organizer continues a job that has ended, with the pool's remaining money.
+    /// @dev Only the verifier can read the job file, and so the verifier checks that the job continues the same run.
     /// @param terms The successor's terms, whose deadline counts from the posting.
-    /// @param signature The `Approval` of the registry's owner. Only other verifiers or another stake need it.
+    /// @param signature The `Approval` of the registry's owner. Only another verifier or stake needs it.
     function postSuccessor(
         uint64 number,
         Terms memory terms,
@@ -197,16 +198,16 @@ contract Pools is EIP712, ReentrancyGuardTransient {
     ) external nonReentrant returns (bytes32 job) {
         Pool storage pool = _requireOwnPool(number);
         (uint256 balance, ) = _collect(pool);
-        uint40 until = _continuingEndsAt(pool);
+        Terms memory first = _terms[number];
+        uint40 until = _continuingEndsAt(pool, first, balance);
         if (until == 0) revert NothingToContinue();
         if (block.timestamp >= until) revert PostingIsOver(until);
 
-        Terms memory first = _terms[number];
         if (_hashFixedTerms(terms) != _hashFixedTerms(first)) revert TermsChanged();
         JobTerms.requireWithin("deadline", terms.deadline, 1, first.deadline);
         // A short successor would pay the whole storage fee for a few steps. But with an exact number, any small
         // donation would void the organizer's job file.
-        uint32 most = _affordableSteps(first, terms.verifiers.length, balance);
+        uint32 most = _affordableSteps(first, balance);
         if (terms.steps > most || terms.steps < Math.ceilDiv(most, 2)) revert WrongSuccessorSteps(terms.steps, most);
         _requireApproval(number, terms, signature);
         return _post(number, terms);
@@ -214,12 +215,9 @@ contract Pools is EIP712, ReentrancyGuardTransient {
 
     /// @notice Returns a pool's remaining money, and the steps that it buys. Reverts while a job of the pool runs.
     /// @dev Clients only simulate this call. It is no view, because it first brings back what the jobs have left.
-    function quoteSuccessor(
-        uint64 number,
-        uint8 numVerifiers
-    ) external nonReentrant returns (uint256 balance, uint32 steps) {
+    function quoteSuccessor(uint64 number) external nonReentrant returns (uint256 balance, uint32 steps) {
         (balance, ) = _collect(_requirePool(number));
-        steps = _affordableSteps(_terms[number], numVerifiers, balance);
+        steps = _affordableSteps(_terms[number], balance);
     }
 
     /// @notice Closes the pool's newest job if it has stalled since the last note, and otherwise notes its steps.
@@ -251,7 +249,7 @@ contract Pools is EIP712, ReentrancyGuardTransient {
             delete _pledges[number][msg.sender];
             _backers[number].remove(msg.sender);
         } else {
-            amount = _bookShare(pool, _pledges[number][msg.sender]);
+            amount = _bookShare(pool, _terms[number], _pledges[number][msg.sender]);
         }
         emit PledgeRefunded(number, msg.sender, amount);
         if (amount != 0) pool.account.pay(msg.sender, amount);
@@ -286,17 +284,17 @@ contract Pools is EIP712, ReentrancyGuardTransient {
         terms.deadline += uint40(block.timestamp);
         job = pool.account.postJob(terms, salt, market.budgetOf(terms));
         pool.jobs.push(job);
-        _postings[job] = Posting(terms.steps, keccak256(_encodeSecurity(terms)));
+        _postings[job] = Posting(terms.steps, terms.verifier, terms.deposit);
         emit PoolPosted(number, job);
     }
 
     /// @dev Books and returns what a full pool owes to a backer now. The shares are taken as if all advances were
     /// still in the pool, so an early refund changes nobody's total.
-    function _bookShare(Pool storage pool, Pledge storage own) private returns (uint128 amount) {
+    function _bookShare(Pool storage pool, Terms memory first, Pledge storage own) private returns (uint128 amount) {
         (uint256 balance, bool isFinal) = _collect(pool);
         uint40 until = _postingEndsAt(pool);
         if (block.timestamp < until && _isUnused(pool, balance)) revert PledgesAwaitPosting(until);
-        until = _continuingEndsAt(pool);
+        until = _continuingEndsAt(pool, first, balance);
         if (block.timestamp < until) revert PledgesAwaitSuccessor(until);
         // A late settlement must not allow a successor any more, which only the other backers would pay for.
         pool.hasRefunded = true;
@@ -335,7 +333,7 @@ contract Pools is EIP712, ReentrancyGuardTransient {
         bounds.maxAllowedWorkers = 0;
         terms.deadline += uint40(block.timestamp);
         terms.validate(bounds, market.minStake(), market.minDeposit());
-        market.registry().requireGroup(terms.verifiers);
+        market.registry().requireAdmitted(terms.verifier);
         JobTerms.requireWithin("closesAt", pool.closesAt, block.timestamp + 1, block.timestamp + bounds.maxDuration);
         JobTerms.requireWithin("minPledge", pool.minPledge, Math.ceilDiv(pool.target, MAX_PARTS), pool.target);
     }
@@ -344,9 +342,11 @@ contract Pools is EIP712, ReentrancyGuardTransient {
     function _requireApproval(uint64 number, Terms memory terms, bytes memory signature) private view {
         Pool storage pool = _pools[number];
         bytes32 predecessor = pool.jobs[_countAccepted(pool) - 1];
-        bytes memory security = _encodeSecurity(terms);
-        if (keccak256(security) == _postings[predecessor].securityHash && _keepsStake(number, terms)) return;
-        bytes memory approval = bytes.concat(abi.encode(APPROVAL_TYPEHASH, number, predecessor, terms.stake), security);
+        Posting storage earlier = _postings[predecessor];
+        bool isInherited = terms.verifier == earlier.verifier && terms.deposit == earlier.deposit;
+        if (isInherited && _keepsStake(number, terms)) return;
+        bytes memory security = abi.encode(terms.verifier, terms.stake, terms.deposit);
+        bytes memory approval = bytes.concat(abi.encode(APPROVAL_TYPEHASH, number, predecessor), security);
         bytes32 digest = _hashTypedDataV4(keccak256(approval));
         address owner = market.registry().owner();
         if (!SignatureChecker.isValidSignatureNow(owner, digest, signature)) revert NotApproved(owner);
@@ -361,22 +361,24 @@ contract Pools is EIP712, ReentrancyGuardTransient {
     }
 
     /// @dev Inverts `Market.budgetOf`, whose fee is rounded down. No donation buys more steps than the first job had.
-    function _affordableSteps(Terms memory first, uint256 numVerifiers, uint256 balance) private view returns (uint32) {
+    function _affordableSteps(Terms memory first, uint256 balance) private view returns (uint32) {
         uint256 payWithFee = Math.saturatingSub(balance, first.storageFee);
         uint256 pay = ((payWithFee + 1) * BPS - 1) / (BPS + market.coordinatorFeeBps());
-        uint256 payForSteps = Math.saturatingSub(pay, first.startFee * numVerifiers);
-        uint256 payPerStep = uint256(first.price) * first.stages + first.verifierPrice * numVerifiers;
+        uint256 payForSteps = Math.saturatingSub(pay, first.startFee);
+        uint256 payPerStep = uint256(first.price) * first.stages + first.verifierPrice;
         return uint32(Math.min(payForSteps / payPerStep, first.steps));
     }
 
     /// @dev Returns the time before which a successor can be posted, or 0. The jobs must have been collected.
     /// It counts from the newest accepted job, so rejected successors gain no time.
-    function _continuingEndsAt(Pool storage pool) private view returns (uint40) {
+    function _continuingEndsAt(Pool storage pool, Terms memory first, uint256 balance) private view returns (uint40) {
         uint256 accepted = _countAccepted(pool);
         if (accepted == 0 || accepted == MAX_JOBS || pool.hasRefunded) return 0;
-        bytes32 predecessor = pool.jobs[accepted - 1];
-        Job memory job = _getJob(predecessor);
-        if (job.recordedSteps == _postings[predecessor].steps) return 0;
+        Job memory job = _getJob(pool.jobs[accepted - 1]);
+        // Recorded steps may be false, so only money decides. Held and frozen pay can still come back.
+        uint256 undecided = uint256(first.price) * (job.payroll.steps.held + job.payroll.steps.frozen);
+        bool buysSteps = _affordableSteps(first, balance + undecided) > 0;
+        if (!buysSteps) return 0;
         uint40 latest = job.endsAt + MAX_CONTINUING_PERIOD;
         // While pay is held, the last settlement is still to come.
         if (job.payroll.steps.held != 0) return latest;
@@ -419,12 +421,7 @@ contract Pools is EIP712, ReentrancyGuardTransient {
 
     /// @dev Hashes the terms that nobody can change for a successor.
     function _hashFixedTerms(Terms memory terms) private pure returns (bytes32) {
-        bytes memory workers = abi.encode(terms.stages, terms.replicas, terms.samplesPerRecord, terms.allowedWorkers);
+        bytes memory workers = abi.encode(terms.stages, terms.replicas, terms.allowedWorkers);
         return keccak256(abi.encode(workers, terms.price, terms.verifierPrice, terms.startFee, terms.storageFee));
-    }
-
-    /// @dev Encodes the last members of an `Approval`. Without one, a successor inherits them from its predecessor.
-    function _encodeSecurity(Terms memory terms) private pure returns (bytes memory) {
-        return abi.encode(keccak256(abi.encodePacked(terms.verifiers)), terms.threshold, terms.deposit);
     }
 }

@@ -128,7 +128,7 @@ library Reservations {
         address key,
         address reporter
     ) external returns (uint128) {
-        if (!state.terms.hasVerifier(reporter)) revert NotVerifierOfJob(reporter);
+        if (reporter != state.terms.verifier) revert NotVerifierOfJob(reporter);
         if (key != lease.key) revert WrongKey(lease.key);
         StoredPosition storage position = state.positions[lease.worker];
         if (position.slashed) revert AlreadySlashed();
@@ -214,6 +214,7 @@ library Reservations {
     ) private {
         uint128 elsewhere = _pruneJobs(market, deployment, worker);
         StoredPosition storage position = state.positions[worker];
+        if (position.reservedSlots == 0) state.workers.push(worker); // This is its first claim in the job.
         if (position.listed) {
             elsewhere -= stakeOf(state, position);
         } else {

@@ -15,11 +15,10 @@ from sentinel_market.protocol.market import (
     LeaseId,
     Report,
     RoundRecord,
-    Settlement,
     Terms,
     Work,
 )
-from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.submitter.history import JobHistory
 from testbed.localnet import Party, TestNetwork
 
@@ -29,15 +28,14 @@ def encode_calldata(contract: str, function: str, *args: Any) -> bytes:
     return bytes(encode_call(load_contract(contract, ZERO_ADDRESS).functions[function](*args)))
 
 
-def make_terms(net: TestNetwork, verifiers: Sequence[Party], **changes: Any) -> Terms:
-    """Return terms of ten steps at 0.1 TEST, with 0.01 TEST for each verifier, a stake of 2 TEST, and no fees."""
+def make_terms(net: TestNetwork, verifier: Party, **changes: Any) -> Terms:
+    """Return terms of ten steps at 0.1 TEST, with 0.01 TEST for the verifier, a stake of 2 TEST, and no fees."""
     unit = 10**net.network.decimals
     terms = Terms(
         job_file="11" * 32,
         stages=1,
         replicas=1,
         steps=10,
-        threshold=len(verifiers) // 2 + 1,
         deadline=net.reader.head_time() + 86_400,
         verifier_price=unit // 100,
         price=unit // 10,
@@ -45,19 +43,17 @@ def make_terms(net: TestNetwork, verifiers: Sequence[Party], **changes: Any) -> 
         storage_fee=0,
         stake=2 * unit,
         deposit=net.reader.deployment.min_deposit,
-        verifiers=tuple(sorted((verifier.account for verifier in verifiers), key=str.lower)),
+        verifier=verifier.account,
     )
     return replace(terms, **changes)
 
 
-def post_job(
-    net: TestNetwork, submitter: Party, verifiers: Sequence[Party], *, accept: bool = True, **changes: Any
-) -> str:
-    """Admit the verifiers, post a job, let them accept it unless `accept` is false, and return its id."""
-    net.admit(*verifiers)
-    job_id = submitter.cold_chain.market.post_job(make_terms(net, verifiers, **changes), secrets.token_bytes(32))
+def post_job(net: TestNetwork, submitter: Party, verifier: Party, *, accept: bool = True, **changes: Any) -> str:
+    """Admit the verifier, post a job, accept it unless `accept` is false, and return its id."""
+    net.admit(verifier)
+    job_id = submitter.cold_chain.market.post_job(make_terms(net, verifier, **changes), secrets.token_bytes(32))
     if accept:
-        accept_job(job_id, verifiers)
+        accept_job(job_id, verifier)
     return job_id
 
 
@@ -74,14 +70,9 @@ def make_acceptance(job: Job) -> RoundRecord:
     )
 
 
-def accept_job(job_id: str, verifiers: Sequence[Party]) -> RoundRecord:
-    job = verifiers[0].chain.market.get_job(job_id)
-    return send_record(job, make_acceptance(job), verifiers)
-
-
-def send_record(job: Job, record: RoundRecord, verifiers: Sequence[Party]) -> RoundRecord:
-    chain = verifiers[0].chain
-    chain.market.close_round(record, sign_digest(chain.domain.record_digest(record), job.terms.verifiers, verifiers))
+def accept_job(job_id: str, verifier: Party) -> RoundRecord:
+    record = make_acceptance(verifier.chain.market.get_job(job_id))
+    verifier.chain.market.close_round(record)
     return record
 
 
@@ -99,24 +90,31 @@ def make_record(job: Job, worker: LeaseId, steps: int, **changes: Any) -> RoundR
     return replace(record, **changes)
 
 
-def sign_digest(digest: str, members: Sequence[str], signers: Sequence[Party]) -> list[bytes]:
-    signatures = {signer.account: signer.key.sign(bytes.fromhex(digest)) for signer in signers}
-    return [signatures.get(member, b"") for member in members]
+def close_round(job_id: str, verifier: Party, worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
+    """Record a lease's steps. In a single replica, also release their pay, as its verifier does."""
+    job = verifier.chain.market.get_job(job_id)
+    record = make_record(job, worker, steps, **changes)
+    verifier.chain.market.close_round(record)
+    if not job.terms.is_swarm:
+        release_all(job_id, verifier)
+    return record
 
 
-def close_round(job_id: str, verifiers: Sequence[Party], worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
-    job = verifiers[0].chain.market.get_job(job_id)
-    return send_record(job, make_record(job, worker, steps, **changes), verifiers)
+def settle(job_id: str, verifier: Party, account: str, outcome: Outcome = Outcome.PASSED, **changes: Any) -> int:
+    """Settle all held steps of an account, and return the number of the block. `changes` are fields of `Settlement`."""
+    market = verifier.chain.market
+    number = market.get_job(job_id).payroll.highest_settlement + 1
+    steps = market.get_position(job_id, account).steps.held
+    settlement = Settlement(number=number, worker=account, steps=steps, outcome=outcome)
+    return market.settle(job_id, [replace(settlement, **changes)]).block
 
 
-def settle_sample(job_id: str, verifiers: Sequence[Party], number: int, outcome: Outcome = Outcome.PASSED) -> int:
-    """Settle a closed sample, and return the number of the block."""
-    chain = verifiers[0].chain
-    job = chain.market.get_job(job_id)
-    sample = chain.market.list_samples(job, number)[0]
-    settlement = Settlement(job=job_id, sample=number, worker=sample.worker, steps=sample.steps, outcome=outcome)
-    digest = chain.domain.settlement_digest(settlement)
-    return chain.market.settle(settlement, sign_digest(digest, job.terms.verifiers, verifiers)).block
+def release_all(job_id: str, verifier: Party) -> None:
+    """Release all held pay of a job."""
+    market = verifier.chain.market
+    for position in market.list_job_positions(market.get_job(job_id)):
+        if position.steps.held:
+            settle(job_id, verifier, position.worker)
 
 
 def make_report(job_id: str, reporter: Party, accused: LeaseId, **changes: Any) -> Report:

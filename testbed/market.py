@@ -128,29 +128,27 @@ class Market:
     def post(
         self,
         spec: JobSpec,
-        verifiers: Sequence[Party],
+        verifier: Party,
         *,
         corpus: Corpus | None = None,
         blobs: Sequence[bytes] = (),
         **terms: Any,
     ) -> str:
-        """Admit the verifiers, post a job with a majority as its threshold, upload its files, and return its id."""
-        self.net.admit(*verifiers)
+        """Admit the verifier, post a job, upload its files, and return its id."""
+        self.net.admit(verifier)
         defaults = {
             "job_file": spec.digest(),
             "stages": spec.parallelism.stages,
             "replicas": spec.parallelism.replicas,
             "steps": spec.training.steps,
-            "threshold": len(verifiers) // 2 + 1,
             "deadline": self.chain.head_time() + 86_400,
-            "samples_per_record": spec.verification.samples_per_record,
             "verifier_price": VERIFIER_PRICE,
             "price": PRICE,
             "start_fee": 0,
             "storage_fee": 0,
             "stake": STAKE,
             "deposit": self.chain.deployment.min_deposit,
-            "verifiers": tuple(sorted((party.account for party in verifiers), key=str.lower)),
+            "verifier": verifier.account,
         }
         terms = defaults | terms
         job_id = self.submitter.cold_chain.market.post_job(Terms(**terms), secrets.token_bytes(32))

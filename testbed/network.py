@@ -107,8 +107,8 @@ class LabNetwork:
 
     @property
     def verifier_accounts(self) -> tuple[str, ...]:
-        """The verifiers' accounts in ascending order, as the terms of a job list them."""
-        return tuple(sorted((self.identities[name].account for name in self.verifier_names), key=str.lower))
+        """The verifiers' accounts in the order of their names. A job names one of them, and the others judge."""
+        return tuple(self.identities[name].account for name in self.verifier_names)
 
     def get_settings(self, name: str) -> Settings:
         """Return the settings of a party. It reaches the chain directly, like a member that has its own node."""

@@ -1,7 +1,7 @@
-"""A job in memory, in which a test scripts the workers and moves the clock. Its verifiers run the real loop.
+"""A job in memory, in which a test scripts the workers and moves the clock. Its verifier runs the real loop.
 
     job = start_job(stages=2)                      # a fixture; all slots are claimed, and the round has begun
-    job.train(2)                                   # two honest steps, which the verifiers check
+    job.train(2)                                   # two honest steps, which the verifier checks
     job.train(lies={0: ("activation", scale(2))})  # a false one
     job.wait(60)                                   # a minute passes
     job.findings, job.records, job.dropped         # the outcome
@@ -53,20 +53,19 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
-from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
     AuditMessage,
     DivergedMessage,
-    FindingMessage,
+    Finding,
     Message,
     QualifyingStepMessage,
     ReportMessage,
+    RoundMessage,
     Signed,
     TensorMessage,
     UpdateMessage,
-    VoteMessage,
     sign_message,
     to_micronats,
 )
@@ -83,9 +82,10 @@ from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from testbed.models import chats, make_job_spec, with_corpus
 from verifier.jobs.loop import JobVerifier
-from verifier.rounds.votes import IdleJobVoter
+from verifier.rounds.records import send_empty_record
 from verifier.steps.checker import StepChecker
 from verifier.steps.context import JobContext
+from verifier.steps.device import ReplayDevice
 from verifier.steps.inbox import fetch_spooled
 from verifier.steps.proofs import ProofStore
 from verifier.steps.qualifying import QualifyingSteps
@@ -151,9 +151,6 @@ class LocalStage(Stage):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         return self._model.step_locally(lr, config)
 
-    def compute_layer_gradient(self, *args: Any) -> Tensor:
-        return self._model.compute_layer_gradient(*args)
-
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         return self._model.count_gradient_rows(config)
 
@@ -206,7 +203,7 @@ class SteppedSession(JobSession):
 
 
 class ReplayQueue(Executor):
-    """Stands in for the thread that replays a swarm's samples. Each poll finishes a replay, unless `is_held`."""
+    """Stands in for the threads that replay a swarm's updates. Each poll finishes their replays, unless `is_held`."""
 
     def __init__(self) -> None:
         self.is_held = False
@@ -265,7 +262,9 @@ class Verifier:
             ),
             qualifying_steps=qualifying_steps,
             audit_seconds=audit_seconds,
-            replay_thread=self.replays,
+            replay_threads=self.replays,
+            spare_devices=[ReplayDevice(job.build_stages_by_class()) for _ in range(job.num_spare_devices)],
+            is_pool=job.is_pool,
         )
         self.loop = JobVerifier(self.context)
         self.is_active = True
@@ -273,7 +272,7 @@ class Verifier:
 
     @property
     def num_runs(self) -> list[int]:
-        """The computations of each stage so far."""
+        """The computations of each stage of the main device so far."""
         return [stage.num_runs for stage in self.stages]
 
     def poll(self, seconds: float) -> None:
@@ -312,9 +311,14 @@ class _Run:
 class ScriptedJob:
     """A posted job. Unless `settings` say otherwise, it has 100 steps in rounds of 4, and no step is drawn.
 
+    With the default `num_audits`, no pay period of a swarm is due for its length.
+
     Attributes:
-        parties: The participants of its verifiers, in the order of the terms.
-        verifiers: Their loops, from `start` on.
+        party: The participant of its verifier.
+        cold_key: The key of that verifier's account.
+        verifier: The verifier's loop, from `start` on.
+        is_pool: Whether that loop treats the job as a pool's. The chain knows no pool.
+        num_spare_devices: The devices on which that loop only replays.
         workers: The participant of each lease.
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
         worker_reasons: The reason in each of those statuses, if any.
@@ -326,10 +330,10 @@ class ScriptedJob:
         model: ModelSection,
         directory: Path,
         *,
-        num_verifiers: int = 1,
         audit: Any = "sample",
         num_audits: int = 0,
-        samples_per_record: int = 1,
+        is_pool: bool = False,
+        num_spare_devices: int = 0,
         seed: int = 0,
         rounds: RoundsSection = ROUNDS,
         corpus: Corpus | None = None,
@@ -349,7 +353,7 @@ class ScriptedJob:
             spec,
             seed=seed,
             rounds=rounds,
-            verification=VerificationSection(audit=audit, num_audits=num_audits, samples_per_record=samples_per_record),
+            verification=VerificationSection(audit=audit, num_audits=num_audits),
             compute_class=compute_class or spec.compute_class,
             portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
             if portable_steps
@@ -362,26 +366,25 @@ class ScriptedJob:
         self.storage = Storage(spec, self.clock)
         self.storage.blobs.update((digest_blob(blob), blob) for blob in start_blobs)
         self._directory = directory
-        accounts = sorted((_key(number + 1) for number in range(num_verifiers)), key=lambda key: key.address.lower())
+        self.is_pool = is_pool
+        self.num_spare_devices = num_spare_devices
+        self.cold_key = _key(1)
         terms = Terms(
             job_file=spec.digest(),
             stages=spec.parallelism.stages,
             replicas=spec.parallelism.replicas,
             steps=spec.training.steps,
-            threshold=num_verifiers // 2 + 1,
             deadline=10**6,
-            verifiers=tuple(account.address for account in accounts),
+            verifier=self.cold_key.address,
             stake=100 * PRICE,
-            samples_per_record=spec.verification.samples_per_record,
             **dict.fromkeys(("verifier_price", "price", "deposit"), PRICE),
             **dict.fromkeys(("start_fee", "storage_fee"), 0),
         )
         self.chain, self.id = self._post_terms(terms)
         if portable_steps:
             self.chain.network = replace(self.chain.network, slashing_classes=(portable_class().id,))
-        self.cold_keys = {key.address: key for key in accounts}
-        self.parties = [self.add_participant(account.address) for account in accounts]
-        self.verifiers: list[Verifier] = []
+        self.party = self.add_participant(self.cold_key.address)
+        self.verifier: Verifier | None = None
         self.workers: dict[LeaseId, Participant] = {}
         self.worker_states: dict[LeaseId, State] = {}
         self.worker_reasons: dict[LeaseId, str] = {}
@@ -423,7 +426,7 @@ class ScriptedJob:
         self.chain.hot_keys[account] = key.address
         self.chain.add_stake(self.terms.stake, account=account)
         return Participant(
-            chain=self.chain,
+            chain=self.chain.connect(key.address),
             coordinator=MemoryCoordinator(self.storage, key.address),
             key=key,
             account=account,
@@ -431,24 +434,28 @@ class ScriptedJob:
             clock=self.clock,
         )
 
+    def add_judge(self) -> Participant:
+        """Admit another verifier to the network, and return its participant."""
+        judge = self.add_participant()
+        self.chain.admit(judge.account)
+        return judge
+
     def accept(self) -> None:
-        voters = [IdleJobVoter(party, self.id, self.spec) for party in self.parties]
-        for voter in (*voters, voters[0]):
-            voter.advance()
+        send_empty_record(self.party, self.id, self.spec)
 
     def start(self) -> ScriptedJob:
-        """Accept the job, fill its slots, and let the verifiers record the first roster."""
+        """Accept the job, fill its slots, and let the verifier record the first roster."""
         self.accept()
         for slot in range(self.terms.stages * self.terms.replicas):
             self.claim(slot)
-        self.verifiers = [Verifier(self, party) for party in self.parties]
+        self.restart_verifier()
         self.settle()
         return self
 
-    def restart_verifier(self, number: int = 0, **options: Any) -> Verifier:
-        """Replace a verifier's loop by a new one with the same key and disk."""
-        self.verifiers[number] = Verifier(self, self.parties[number], **options)
-        return self.verifiers[number]
+    def restart_verifier(self, **options: Any) -> Verifier:
+        """Replace the verifier's loop by a new one with the same key and disk."""
+        self.verifier = Verifier(self, self.party, **options)
+        return self.verifier
 
     def claim(self, slot: int = 0, worker: Participant | None = None, *, qualifies: bool = True) -> LeaseId:
         """Let a worker claim a slot. In a swarm it also posts its qualifying step, if it `qualifies`."""
@@ -476,15 +483,18 @@ class ScriptedJob:
         self.settle()
 
     def settle(self) -> None:
-        """Run the verifiers until they have nothing left to do. No time passes."""
+        """Run the verifier until it has nothing left to do. No time passes."""
         quiet_polls = 0
         while quiet_polls < (3 if self.spec.is_swarm else 2):
-            before = len(self.storage.feed), len(self.records)
+            before = self._count_changes()
             self._poll(0.0)
-            quiet_polls = quiet_polls + 1 if (len(self.storage.feed), len(self.records)) == before else 0
+            quiet_polls = quiet_polls + 1 if self._count_changes() == before else 0
+
+    def _count_changes(self) -> tuple[int, int, int]:
+        return len(self.storage.feed), len(self.records), self.chain.get_job(self.id).payroll.steps.held
 
     def wait(self, seconds: int) -> None:
-        """Let time pass, with a poll of each verifier in each second."""
+        """Let time pass, with a poll of the verifier in each second."""
         for _ in range(seconds):
             self.clock.advance(1)
             self._poll(1.0)
@@ -504,9 +514,8 @@ class ScriptedJob:
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
             send_status(self.workers[lease], self.id, "worker", state, self.worker_reasons.get(lease, ""))
-        for verifier in self.verifiers:
-            if verifier.is_active:
-                verifier.poll(seconds)
+        if self.verifier is not None and self.verifier.is_active:
+            self.verifier.poll(seconds)
 
     def train(
         self,
@@ -524,7 +533,7 @@ class ScriptedJob:
             local_steps: The worker stops after this many local steps. By default it takes all.
             lies: The lie of each stage that cheats in these steps.
             change: Returns the message to sign in place of each honest one, or None to withhold it.
-            settle: Whether the verifiers then check the steps.
+            settle: Whether the verifier then checks the steps.
         """
         plan = self.snapshot.plan
         (own,) = (other for other in plan.replicas if other.replica == replica)
@@ -564,15 +573,6 @@ class ScriptedJob:
         sender.coordinator.post_message(self.id, signed.envelope)
         return signed
 
-    def accuse(self, sender: Participant, worker: LeaseId = FIRST, *, cursor: int = 0) -> None:
-        """Post a finding about a worker's step in the current run, and let the verifiers act on it."""
-        plan = self.snapshot.plan.find_replica(worker)
-        step = {"accused": worker, "run": plan.run, "replica": plan.replica, "cursor": cursor}
-        self.post(
-            sender, FindingMessage(job=self.id, **step, trigger=Trigger.RULE, details="", reason="", evidence=None)
-        )
-        self.settle()
-
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state, as a new worker gets it from the coordinator."""
         source = CheckpointSource(MemoryCoordinator(self.storage, ""), self.id, self.spec)
@@ -583,7 +583,7 @@ class ScriptedJob:
         rulings = []
         for message in self.messages(ReportMessage):
             folder = self._directory / "cases" / message.report.evidence
-            pull_evidence(self.chain, self.parties[0].coordinator, message.report, folder)
+            pull_evidence(self.chain, self.party.coordinator, message.report, folder)
             rulings.append(judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage))))
         return rulings
 
@@ -612,8 +612,11 @@ class ScriptedJob:
         return self.chain.jobs[self.id].records
 
     @property
-    def findings(self) -> list[FindingMessage]:
-        return self.messages(FindingMessage)
+    def findings(self) -> list[Finding]:
+        """The distinct findings in the feed's reports and rounds' messages, oldest first."""
+        messages = [signed.message for signed in self.storage.feed]
+        carriers = [message for message in messages if isinstance(message, ReportMessage | RoundMessage)]
+        return list(dict.fromkeys(finding for message in carriers for finding in message.findings))
 
     @property
     def reported(self) -> list[LeaseId]:
@@ -621,14 +624,14 @@ class ScriptedJob:
 
     @property
     def failure(self) -> str:
-        """The sentence with which the newest vote ends the job early."""
-        assert self.last_vote.failure is not None
-        return self.last_vote.failure.describe()
+        """The sentence with which the newest record ends the job early."""
+        assert self.last_round.failure is not None
+        return self.last_round.failure.describe()
 
     @property
-    def last_vote(self) -> VoteMessage:
-        """The first vote for the newest record."""
-        return next(vote for vote in self.messages(VoteMessage) if vote.record == self.records[-1])
+    def last_round(self) -> RoundMessage:
+        """The first message about the newest record."""
+        return next(message for message in self.messages(RoundMessage) if message.record == self.records[-1])
 
     @property
     def dropped(self) -> set[LeaseId]:
@@ -651,17 +654,17 @@ class ScriptedJob:
         updates = [open_proof(proof).message for proof in self.messages(AuditMessage) if proof.signature]
         return sorted(update.cursor for update in updates if update.worker == lease)
 
-    def tally_audits(self) -> list[AuditTally]:
-        """Return each verifier's owed and proven audits, as if all were due."""
-        terms = self.terms
-        ledger = AuditLedger(self.id, self.spec, terms.verifiers, terms.threshold)
+    def tally_audits(self) -> AuditTally:
+        """Return the verifier's owed and proven audits, as if all were due."""
+        ledger = AuditLedger(self.id, self.spec)
         for record in self.records:
             ledger.add_record(record)
         for proof in self.messages(AuditMessage):
             ledger.add_proof(proof, open_proof(proof))
-        samples = self.chain.list_samples(self.chain.get_job(self.id))
+        positions = self.chain.list_job_positions(self.chain.get_job(self.id))
+        passes = {position.worker: position.passes for position in positions}
         accounts = {lease: self.chain.get_lease(self.id, lease).worker for lease in self.workers}
-        return ledger.tally(samples, accounts, due_records=len(self.records))
+        return ledger.tally(passes, accounts, due_records=len(self.records))
 
     def paid_steps(self, lease: LeaseId = FIRST) -> int:
         return sum(work.steps for record in self.records for work in record.work if work.worker == lease)

@@ -54,22 +54,20 @@ def make_spec(
     )
 
 
-def make_terms(spec: JobSpec, *, verifiers: tuple[str, ...] = ("0x",), **changes: Any) -> Terms:
+def make_terms(spec: JobSpec, **changes: Any) -> Terms:
     terms = Terms(
         job_file=spec.digest(),
         stages=spec.parallelism.stages,
         replicas=spec.parallelism.replicas,
         steps=spec.training.steps,
-        threshold=len(verifiers),
         deadline=0,
-        samples_per_record=spec.verification.samples_per_record,
         verifier_price=PRICE,
         price=PRICE,
         start_fee=0,
         storage_fee=0,
         stake=0,
         deposit=0,
-        verifiers=verifiers,
+        verifier="0x",
     )
     return replace(terms, **changes)
 

@@ -25,7 +25,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.rank import PORTABLE_KEY
-from sentinel_market.protocol.market import Domain
+from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.utils.errors import FatalError
 from testbed.network import PASSWORD, LabNetwork
 
@@ -84,7 +84,7 @@ def _share_one_core(stack: ExitStack) -> None:
     share(client, "read_deployment", lambda _: ())
     share(reader, "decode_result", lambda function, data: (function.fn_name, bytes(data)))
     share(LogReader, "_decode_log", lambda _, __, log: (bytes(log["transactionHash"]), log["logIndex"]))
-    share(Domain, "record_digest", lambda _, record: record)
+    share(RoundRecord, "digest", lambda record: record)
     for interval in ("availability._POLL_SECONDS", "session.RETRY_SECONDS"):
         stack.enter_context(mock.patch(f"sentinel_market.node.{interval}", _POLL_SECONDS))
     stack.callback(sys.setswitchinterval, sys.getswitchinterval())

@@ -14,7 +14,7 @@ from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
 from sentinel_market.engine.models.layout import ParameterSpec, get_parameter_specs
 from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 
@@ -48,12 +48,6 @@ class ToyModel(Stage):
         self._optimizer = self._optimizer or InnerOptimizer({spec: self._weights}, config)
         self._optimizer.start_step(lr)
         return self._optimizer.step_all_groups()
-
-    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-        self.run_microbatches(batch.microbatches, config, batch.num_targets)
-        gradient = self.accumulated_gradient()[self.layer_slice(layer)]
-        self._weights.grad = None
-        return gradient
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         gradient = self.accumulated_gradient()

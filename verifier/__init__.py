@@ -1,4 +1,4 @@
-"""The verifier: it checks and audits the workers' steps, replays the optimizer, and signs the round records.
+"""The verifier: it checks and audits the workers' steps, replays the optimizer, and sends the round records.
 
 `service.serve` is the program. Each package below imports only the packages after it, and says where to start reading.
 
@@ -6,7 +6,7 @@
 |---|---|
 | `jobs` | which jobs to take, and when |
 | `rounds` | when a round ends, and whom its record pays and drops |
-| `audits` | whether a swarm's held pay is released, and what to do about the findings of other verifiers |
+| `audits` | whether held pay is released, frozen or burnt |
 | `court` | which violations to report, and whether another verifier's report is true |
 | `checkpoints` | which weights to keep and upload, and their validation loss |
 | `steps` | whether one step is sound |
@@ -20,17 +20,16 @@ Most classes get one of these objects for their job:
 | `JobSession` | the feed, the outbox, and the newest `JobSnapshot` | in background threads |
 | `JobSnapshot` | the job on the chain, at one block | never |
 | `JobContext` | the session, the data, and the process with the model | never |
-| `VerifierState` | checkpoints, clocks, samples, and the snapshot on which decisions rest | in the job's loop |
+| `VerifierState` | checkpoints, clocks, pay periods, and the snapshot on which decisions rest | in the job's loop |
 
 A swarm's false update leads to a slash in this order:
 
 1. `rounds.swarm` usually merges the update without an audit, and a round record holds its pay.
-2. `audits.reservoir` keeps one random update of the account. If that is the false one, `audits.replays` finds that its
-   replay differs, and `audits.settlements` freezes all the pay that it stands for.
-3. `court.reporter` publishes a *finding*, which asks the other verifiers to drop the worker. It also publishes the
-   evidence and a signed violation *report*, which asks the court to slash the worker.
-4. At the other verifiers, `court.judging` replays the evidence, and countersigns the report.
-5. `court.judging` sends the signatures to contracts/Court.sol, which takes half the stake, bans the worker, and
+2. The account's pay period in `audits.period_store` keeps one random update. If that is the false one, `audits.replays`
+   finds that its replay differs.
+3. `court.reporter` publishes the evidence and a signed violation *report*, which asks the court to slash the worker.
+4. `audits.auditor` fails all held steps of the account. A settlement freezes that pay, and a record drops the worker.
+5. At another verifier, the *judge*, `court.judging` replays the evidence, and countersigns the report.
+6. `court.judging` sends the signatures to contracts/Court.sol, which takes half the stake, bans the worker, and
    returns its pay to the submitter.
-6. A record drops the worker after the slash, or earlier if enough verifiers have published a finding.
 """

@@ -8,12 +8,14 @@ from collections import Counter
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.snapshot import read_signing_keys
-from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import (
-    VERDICTS_TOPIC,
-    FindingMessage,
-    VoteMessage,
+    CASES_TOPIC,
+    ROUNDS_TOPIC,
+    Finding,
+    ReportMessage,
+    RoundMessage,
     collect_drops,
 )
 from sentinel_market.utils.amounts import show_amount
@@ -26,7 +28,6 @@ from sentinel_market.utils.errors import (
 from worker.job_selection import (
     MAX_LOSSES,
 )
-from worker.lease import ASKED_TO_LEAVE
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ class LeaseHistory:
             ConfigError: The worker must never claim a slot in this job again.
         """
         lease = self._participant.chain.market.get_lease(job.id, lease.id)
-        state = "recorded" if job.terms.round_kind.holds_pay else "earned"
+        state = "recorded" if job.terms.round_kind.has_pay_periods else "earned"
         log.info("Job %d: released slot %d, %s %s so far.", job.number, lease.id.slot, show_amount(lease.earned), state)
         cause = finding = None
         has_lost_stake = lease.burnt or lease.slashed
@@ -65,10 +66,9 @@ class LeaseHistory:
             if mismatch and (cause is Cause.QUALIFYING_STEP or is_qualifying_finding):
                 log.warning("%s", mismatch)
             if cause is Cause.QUALIFYING_STEP:
-                raise ConfigError("this worker's qualifying step was refused")
+                raise ConfigError(f"this worker was dropped, because {SENTENCES[cause]}")
             if finding is not None:
-                step = "update" if job.terms.round_kind.merges_updates else f"step {finding.cursor + 1}"
-                raise ConfigError(f"this worker's {step} was refused: {finding.reason}")
+                raise ConfigError(f"this worker was dropped, because {_describe_finding(job, finding)}")
         elif lease.dropped:
             cause, reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
@@ -83,21 +83,30 @@ class LeaseHistory:
                     "it has burnt this worker's deposit, stalled, paid too little or left steps unpaid "
                     f"{self._losses[job.id]} times"
                 )
-        if cause in (Cause.LAGGARD, Cause.STAYED) and finding is None:
-            raise JobUnavailableError(ASKED_TO_LEAVE)
+        if (cause is Cause.LAGGARD or cause is Cause.STAYED) and finding is None:
+            raise JobUnavailableError(f"this worker was dropped, because {SENTENCES[cause]}")
 
 
-def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause | None, str, FindingMessage | None]:
+def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause | None, str, Finding | None]:
     """Return the cause of a lease's drop, a sentence for the log, and the finding if a step was refused."""
-    feed = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
+    rounds, cases = (Feed(participant.coordinator, job.id, topic) for topic in (ROUNDS_TOPIC, CASES_TOPIC))
     try:
-        feed.poll()
+        rounds.poll()
+        cases.poll()  # A slash can come before the record that drops the worker.
     except CoordinatorUnavailableError as error:
         return None, f"the reason cannot be read, because {error}", None
-    keys = set[str]().union(*read_signing_keys(participant.chain, job.terms.verifiers))
-    findings = [signed.message for signed in feed.messages(FindingMessage) if signed.signer in keys]
+    keys = read_signing_keys(participant.chain, job.terms.verifier)
+    messages = [signed.message for signed in rounds.messages(RoundMessage) if signed.signer in keys]
+    findings = [finding for message in messages for finding in message.findings]
+    findings += [signed.message.finding for signed in cases.messages(ReportMessage) if signed.signer in keys]
     finding = next((finding for finding in findings if finding.accused == lease.id), None)
-    drops = collect_drops(signed.message for signed in feed.messages(VoteMessage) if signed.signer in keys)
+    drops = collect_drops(messages)
     if lease.id in drops:
         return drops[lease.id].cause, drops[lease.id].describe(), finding
-    return None, "no verifier has published a reason" if finding is None else finding.reason, finding
+    return None, "the verifier has published no reason" if finding is None else finding.reason, finding
+
+
+def _describe_finding(job: Job, finding: Finding) -> str:
+    step = "update" if job.terms.round_kind.merges_updates else f"step {finding.cursor + 1}"
+    verdict = "broke a rule" if finding.trigger is Trigger.RULE else "failed the audit"
+    return f"its {step} {verdict}: {finding.reason}"

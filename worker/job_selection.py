@@ -7,7 +7,7 @@ functions do no I/O.
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +20,7 @@ from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.protocol.settlement import Position
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
+from sentinel_market.protocol.waits import find_verifier_status, workers_by_stage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
@@ -39,7 +39,7 @@ class Opening:
         number: The job's number.
         missing: The workers that the replica lacks, including this slot's worker.
         waiting: The workers that it has.
-        is_queued: Whether the job's verifiers have no room for it.
+        is_queued: Whether the job's verifier has no room for it.
         hourly_pay: In base units. It is 0 for an unmeasured machine.
     """
 
@@ -70,14 +70,14 @@ class Standstill:
         missing: The workers that its replica lacks. With 0, the job is queued.
         waiting: The workers that its replica has, including this worker.
         seconds: The time since the worker claimed its slot.
-        full_verifiers: The job's verifiers that have no room for it, or lack its data.
+        full_verifier: The job's verifier if it has no room for the job or lacks its data, and otherwise None.
     """
 
     number: int
     missing: int
     waiting: int
     seconds: int = 0
-    full_verifiers: frozenset[str] = frozenset()
+    full_verifier: str | None = None
 
 
 def require_worthwhile(
@@ -151,13 +151,13 @@ def describe_opening(
     statuses: Sequence[SeenStatus],
     *,
     hourly_pay: int,
-    full_verifiers: Collection[str] = (),
+    full_verifier: str | None = None,
     min_replicas: int = 1,
 ) -> Opening:
     """Return the `Opening` of a vacant slot.
 
     Args:
-        full_verifiers: Verifiers that are known from another job to have no room.
+        full_verifier: A verifier that is known from another job to have no room.
         min_replicas: See `JobSpec.min_replicas`.
     """
     counts = workers_by_stage(job)
@@ -168,7 +168,7 @@ def describe_opening(
         number=job.number,
         missing=missing,
         waiting=max(len(counts), min_replicas) - missing,
-        is_queued=_is_queued(job, _find_full_verifiers(job, statuses) | set(full_verifiers)),
+        is_queued=job.terms.verifier == full_verifier or _is_queued(job, statuses),
         hourly_pay=hourly_pay,
     )
 
@@ -198,15 +198,15 @@ def find_standstill(
     missing = counts.count(num_complete) if is_spare else 0
     if replica is None:  # A worker on the roster finishes its round, however many others have left.
         missing = max(missing, min_replicas - len(holders))
-    full_verifiers = _find_full_verifiers(job, statuses)
-    if not (missing or _is_queued(job, full_verifiers)):
+    is_queued = _is_queued(job, statuses)
+    if not (missing or is_queued):
         return None
     return Standstill(
         number=job.number,
         missing=missing,
         waiting=max(stages, min_replicas) - missing,
         seconds=job.time - own.claimed_at,
-        full_verifiers=full_verifiers,
+        full_verifier=job.terms.verifier if is_queued else None,
     )
 
 
@@ -233,10 +233,6 @@ def should_switch(own: Standstill, other: Opening, *, max_wait_seconds: int, has
     return is_nobody_coming and other.missing <= own.waiting
 
 
-def _find_full_verifiers(job: Job, statuses: Sequence[SeenStatus]) -> frozenset[str]:
-    verifiers = verifier_statuses(job, statuses)
-    return frozenset(account for account, seen in verifiers.items() if seen.status.state in ("queued", "starved"))
-
-
-def _is_queued(job: Job, full_verifiers: Collection[str]) -> bool:
-    return sum(account not in full_verifiers for account in job.terms.verifiers) < job.terms.threshold
+def _is_queued(job: Job, statuses: Sequence[SeenStatus]) -> bool:
+    verifier = find_verifier_status(job, statuses)
+    return verifier is not None and verifier.status.state in ("queued", "starved")

@@ -1,8 +1,8 @@
 """Hold a lease, and end it without a drop.
 
-Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
-to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
-round. The training loop calls `LeaseManager.update` between steps and while it waits.
+The verifier drops a worker that goes silent, or that leaves before it has done its part of a round. So a worker that
+wants to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the
+current round. The training loop calls `LeaseManager.update` between steps and while it waits.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.node.availability import Availability
+from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
@@ -23,7 +24,13 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import Wait, awaits_submitter, verifier_silence, verifier_timeout_seconds
+from sentinel_market.protocol.waits import (
+    Wait,
+    awaits_submitter,
+    find_verifier_status,
+    verifier_silence,
+    verifier_timeout_seconds,
+)
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
 from worker.held_pay import HeldPayLog, require_settlements
@@ -33,7 +40,11 @@ from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 log = logging.getLogger(__name__)
 
 AWAITS_SUBMITTER: Final = "it waits for the submitter's data"
+VERIFIER_IS_AWAY: Final = "its verifier is out of contact, or has given it up"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
+TURNED_AWAY: Final = (
+    "its verifier has too many pay periods left to audit, and takes no new workers until it has caught up"
+)
 
 
 class JobIdleError(Exception):
@@ -80,10 +91,11 @@ class LeaseManager:
         self._hold_ends_at = lease.claimed_at + participant.chain.deployment.min_hold_period
         self._warnings = WarningLog(log)
         self._has_left = False
+        self._leaving = threading.Lock()  # `TurnAwayWatch` can leave from another thread.
         self._is_excused = False
         # This is the replica's plan in the round in which the worker has left.
         self._last_round: ReplicaPlan | None = None
-        self._verifiers_missed_at: float | None = None
+        self._verifier_missed_at: float | None = None
         self._next_search = 0.0
         self._next_pay_check = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
@@ -117,8 +129,16 @@ class LeaseManager:
             self.reason = reason
             log.info("Job %d: leaving slot %d: %s.", self.job.number, self.lease.id.slot, reason)
 
+    def leave_if_turned_away(self) -> bool:
+        """Decide to leave if the verifier's status turns this lease away, and return whether it does."""
+        verifier = find_verifier_status(self.job, self._presence.statuses)
+        is_turned_away = verifier is not None and self.lease.id in verifier.status.turned_away
+        if is_turned_away:
+            self.leave(JobUnavailableError(TURNED_AWAY))
+        return is_turned_away
+
     def report_obstacle(self, error: str | None) -> None:
-        """Publish the error of a transfer that holds this worker up, so that the verifiers check it. None clears it."""
+        """Publish the error of a transfer that holds this worker up, so that the verifier checks it. None clears it."""
         self._presence.set("working", error or "")
 
     def excuse(self) -> None:
@@ -138,7 +158,7 @@ class LeaseManager:
             return False
         if not self._is_held and self.reason is None:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
-        # The verifiers drop a worker, such as a neighbour that holds this stage up, after waiting this long.
+        # The verifier drops a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if job.is_closed:  # A swarm's last record includes the round that has begun.
             is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended
@@ -147,7 +167,7 @@ class LeaseManager:
         statuses = self._presence.statuses if self._presence.is_current else None
         standstill = find_standstill(job, snapshot.plan, self.lease, statuses or (), min_replicas=spec.min_replicas)
         can_train = replica is not None and standstill is None
-        has_verifiers = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
+        has_verifier = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
 
         # Each of these checks may find a reason to leave.
         if self._hold_seconds_left == 0 and awaits_submitter(job, statuses or (), self._contact_seconds, ["suspended"]):
@@ -156,17 +176,18 @@ class LeaseManager:
                 self.excuse()
         if self.lease.id in snapshot.laggards:
             self.leave(JobUnavailableError(ASKED_TO_LEAVE))
+        self.leave_if_turned_away()
         has_just_woken = self._availability.has_just_woken  # Then the job is not to blame for the lost time.
         # The newcomers that complete a swarm's minimum may need hours to download the model and to qualify.
         awaits_newcomers = spec.min_replicas > 1 and not snapshot.plan.replicas and not self._wait.is_stalled
         if standstill is not None or has_just_woken or awaits_newcomers:
             pay.excuse_wait()
         try:
-            pay.update(snapshot, is_training=can_train and has_verifiers and not has_just_woken)
+            pay.update(snapshot, is_training=can_train and has_verifier and not has_just_woken)
             self._check_held_pay(snapshot)
         except JobNotWorthwhileError as error:
             self.leave(error)
-        self._leave_if_verifiers_stay_away(spec, are_missing=statuses is not None and not has_verifiers)
+        self._leave_if_verifier_stays_away(spec, is_missing=statuses is not None and not has_verifier)
         self._leave_if_stopped()
         pause = self._availability.reason
         if pause is not None:
@@ -181,8 +202,8 @@ class LeaseManager:
         if self.reason is None:
             return True
 
-        # Verifiers give a worker that has left no time to catch up. So a stopped worker stays until its first update
-        # has arrived, or is overdue. A swarm's worker has caught up before it is on the roster.
+        # The verifier gives a worker that has left no time to catch up. So a stopped worker stays until its first
+        # update has arrived, or is overdue. A swarm's worker has caught up before it is on the roster.
         is_catching_up = can_train and not has_delivered and not spec.round_kind.qualifies_newcomers
         must_stay = is_catching_up and isinstance(self.reason, StoppedError) and pay.seconds_since_step < drop_seconds
         if not must_stay:
@@ -190,10 +211,9 @@ class LeaseManager:
         return not self._is_excused  # The worker trains on until the chain shows that it has left.
 
     def _check_held_pay(self, snapshot: JobSnapshot) -> None:
-        """Log a swarm's pay after the first recorded step, and then now and then. Raises JobNotWorthwhileError."""
+        """Check the held pay after the first recorded step, and then now and then. Raises JobNotWorthwhileError."""
         now = self._participant.clock.now()
-        has_held_pay = self.job.terms.round_kind.holds_pay and self.lease.id in snapshot.paid_steps
-        if not has_held_pay or now < self._next_pay_check:
+        if self.lease.id not in snapshot.paid_steps or now < self._next_pay_check:
             return
         self._next_pay_check = now + self._participant.maintenance_seconds
         try:
@@ -228,15 +248,16 @@ class LeaseManager:
 
     def try_to_leave(self) -> bool:
         """Leave the slot on the chain, unless the minimum hold lasts. Return whether the worker has left."""
-        if not self._has_left and self._hold_seconds_left == 0:
-            try:
-                self._participant.chain.market.leave_slot(self.job.id, self.lease.id)
-                self._has_left = True
-            except RecoverableError as error:
+        try:
+            with self._leaving:
+                if not self._has_left and self._hold_seconds_left == 0:
+                    self._participant.chain.market.leave_slot(self.job.id, self.lease.id)
+                    self._has_left = True
+        except RecoverableError as error:
+            self._warnings.warn(error)
+        except TransactionRejectedError as error:
+            if error.name != "LeaseHasEnded":  # The lease has just ended, or an earlier try has arrived.
                 self._warnings.warn(error)
-            except TransactionRejectedError as error:
-                if error.name != "LeaseHasEnded":  # The lease has just ended, or an earlier try has arrived.
-                    self._warnings.warn(error)
         return self._has_left
 
     def _leave_if_stopped(self) -> None:
@@ -249,18 +270,18 @@ class LeaseManager:
             cause = f"The slot's minimum hold ends in {time_left}. The worker then finishes its round to avoid a drop"
         log.info("%s. Press Ctrl-C again to stop at once.", cause)
 
-    def _leave_if_verifiers_stay_away(self, spec: JobSpec, *, are_missing: bool) -> None:
-        """Leave when the verifiers stay away. Time counts only while this worker can reach the coordinator."""
+    def _leave_if_verifier_stays_away(self, spec: JobSpec, *, is_missing: bool) -> None:
+        """Leave when the verifier stays away. Time counts only while this worker can reach the coordinator."""
         now = self._participant.clock.now()
         may_leave = self._hold_seconds_left == 0  # During the minimum hold, the slot cannot be freed anyway.
-        # Verifiers count as missing only after a silent contact period, so this limit is one period shorter.
+        # The verifier counts as missing only after a silent contact period, so this limit is one period shorter.
         timeout = verifier_timeout_seconds(spec.rounds.seconds, self._contact_seconds) - self._contact_seconds
-        if not are_missing:
-            self._verifiers_missed_at = None
-        elif self._verifiers_missed_at is None:
-            self._verifiers_missed_at = now
-        elif may_leave and now - self._verifiers_missed_at > timeout:
-            self.leave(JobIdleError("too few of its verifiers are in contact"))
+        if not is_missing:
+            self._verifier_missed_at = None
+        elif self._verifier_missed_at is None:
+            self._verifier_missed_at = now
+        elif may_leave and now - self._verifier_missed_at > timeout:
+            self.leave(JobIdleError(VERIFIER_IS_AWAY))
             self.excuse()
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
@@ -285,3 +306,25 @@ class LeaseManager:
         except RecoverableError as error:
             self._warnings.warn(error)
         self._next_search = self._participant.clock.now() + self._participant.idle_seconds
+
+
+class TurnAwayWatch(BackgroundLoop):
+    """A context manager whose thread releases a lease that the verifier turns away.
+
+    A newcomer cannot call `LeaseManager.update` while it loads the model or downloads the data. That can take longer
+    than the verifier waits before it drops the lease, which would burn the deposit.
+
+    Args:
+        seconds: The time between two looks at the verifier's status. A look needs no request.
+    """
+
+    def __init__(self, lease_manager: LeaseManager, seconds: float) -> None:
+        super().__init__()
+        self._lease_manager = lease_manager
+        self._seconds = seconds
+
+    def _run_until_closed(self) -> None:
+        while not self._closed.wait(self._seconds):
+            if self._lease_manager.leave_if_turned_away():
+                self._lease_manager.release()
+                return

@@ -2,7 +2,7 @@
 
 A worker computes first, and a round record pays it later. Training pauses while too many steps wait for a record.
 The worker leaves a job that stalls, does not pay, or pays much less for an hour than it promised.
-Its log shows the real hourly pay, and all work that went unpaid. A swarm's record only holds the pay, which
+Its log shows the real hourly pay, and all work that went unpaid. A record only holds the pay, which
 `worker.held_pay` follows from there.
 """
 
@@ -202,9 +202,9 @@ class PayTracker:
         elif any(member not in job.holders for member in self._pipeline):
             reason = "another stage of its pipeline was dropped or has left"
         elif self._spec.is_swarm:
-            reason = "its replica missed the round's cut"
+            reason = "its replica missed the round's deadline"
         else:
-            reason = "the verifiers' record left that work out"
+            reason = "the verifier's record left that work out"
         log.info("Job %d, record %d: %s went unpaid, because %s.", job.number, job.rounds, work, reason)
 
     def log_pay(self, snapshot: JobSnapshot) -> None:
@@ -223,7 +223,7 @@ class PayTracker:
             "Job %d: %s %s and %s pending, which is %s an hour (expected: %s).",
             snapshot.job.number,
             show_amount(earned),
-            "recorded" if self._spec.round_kind.holds_pay else "earned",
+            "recorded" if self._spec.round_kind.has_pay_periods else "earned",
             show_amount(pending),
             show_amount(hourly),
             expected,

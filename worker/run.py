@@ -121,9 +121,9 @@ class TrainingRun:
             self._session.wait()
 
     def read_batch(self) -> Batch:
-        """Return the current step's batch. Verifiers derive the same batch from the job and the cursor."""
+        """Return the current step's batch. The verifier derives the same batch from the job and the cursor."""
         shards: dict[str, Sequences] = {}
-        if self._corpus.shards:  # If the verifiers cannot get a shard either, they blame nobody.
+        if self._corpus.shards:  # If the verifier cannot get a shard either, it blames nobody.
             self.retry(partial(self._download_shards, shards))
         corpus = replace(self._corpus, read_shard=shards.__getitem__)
         return train_batch(
@@ -188,14 +188,14 @@ class TrainingRun:
 
     @contextmanager
     def reporting_divergence(self) -> Iterator[None]:
-        """Tell the verifiers if the step gives NaN or Inf. A record then ends the run."""
+        """Tell the verifier if the step gives NaN or Inf. A record then ends the run."""
         try:
             yield
         except NonFiniteError as error:
             number = number_step(self._session.spec, self._replica.replica, self.cursor)
             log.warning("Job %d: step %d has failed: %s.", self._lease_manager.job.number, number, error)
             self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
-            while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifiers need.
+            while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifier needs.
                 self._wait()
 
     @disk_errors()

@@ -43,7 +43,7 @@ from worker.job_selection import (
     require_worthwhile,
     should_switch,
 )
-from worker.lease import AWAITS_SUBMITTER, JobIdleError
+from worker.lease import AWAITS_SUBMITTER, VERIFIER_IS_AWAY, JobIdleError
 
 log = logging.getLogger(__name__)
 
@@ -112,13 +112,13 @@ class JobSearch:
         return " ".join(filter(None, map(self._sentences.get, job_ids)))
 
     def find_candidates(
-        self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifiers: Collection[str] = ()
+        self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifier: str | None = None
     ) -> list[Candidate]:
         """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
 
         Args:
             freed_stake: The stake that the worker would get back by leaving its slot, in base units.
-            full_verifiers: The verifiers that have no room for the job of that slot.
+            full_verifier: The verifier of that slot, if it has no room for its job.
         """
         job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
         if not job_ids:
@@ -133,7 +133,7 @@ class JobSearch:
                 self._skipped.add_silently(job_id, seconds=self._participant.idle_seconds)
                 continue
             with self.skipping_on_error(job):
-                candidate = self._evaluate_job(job, freed_stake, full_verifiers)
+                candidate = self._evaluate_job(job, freed_stake, full_verifier)
                 if candidate is not None:
                     candidates.append(candidate)
         return candidates
@@ -144,8 +144,8 @@ class JobSearch:
         max_wait = chain.deployment.min_hold_period + chain.network.contact_seconds
         job_ids = [job_id for job_id in self.open_jobs.job_ids() if job_id != job.id]
         # A swarm keeps the stake reserved after its worker has left.
-        freed_stake = 0 if job.terms.round_kind.holds_pay else job.terms.stake
-        others = self.find_candidates(job_ids, freed_stake=freed_stake, full_verifiers=standstill.full_verifiers)
+        freed_stake = 0 if job.terms.round_kind.has_pay_periods else job.terms.stake
+        others = self.find_candidates(job_ids, freed_stake=freed_stake, full_verifier=standstill.full_verifier)
         for other in sorted(others, key=lambda other: other.opening.order):
             has_left_before = other.job.id in self._left_for_others
             if should_switch(standstill, other.opening, max_wait_seconds=max_wait, has_left_before=has_left_before):
@@ -173,7 +173,7 @@ class JobSearch:
             is_expected = isinstance(error, SentinelError)
             self.send_reason(job, str(error) if is_expected else f"it has raised {type(error).__name__}")
 
-    def _evaluate_job(self, job: Job, freed_stake: int, full_verifiers: Collection[str]) -> Candidate | None:
+    def _evaluate_job(self, job: Job, freed_stake: int, full_verifier: str | None) -> Candidate | None:
         """Return the slot to claim now. If there is none, skip the job for a while and return None.
 
         Raises:
@@ -222,12 +222,12 @@ class JobSearch:
             return None
         statuses = participant.coordinator.get_statuses(job.id)
         if verifier_silence(job, statuses) > participant.chain.network.contact_seconds:
-            self._skip(job, "too few of its verifiers are in contact", participant.idle_seconds)
+            self._skip(job, VERIFIER_IS_AWAY, participant.idle_seconds)
             return None
         if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
             raise JobIdleError(AWAITS_SUBMITTER)
         opening = describe_opening(
-            job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers, min_replicas=spec.min_replicas
+            job, slot, statuses, hourly_pay=hourly_pay, full_verifier=full_verifier, min_replicas=spec.min_replicas
         )
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)
 

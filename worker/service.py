@@ -32,7 +32,7 @@ from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import EMPTY_TOPIC, NEWCOMERS_TOPIC, QualifyingStepMessage
-from sentinel_market.protocol.samples import pay_wait_seconds
+from sentinel_market.protocol.pay_waits import pay_wait_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
@@ -49,7 +49,7 @@ from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.text import escape_controls, format_duration, short_address
 from worker.drops import LeaseHistory
 from worker.held_pay import HeldPayLog
-from worker.lease import LeaseManager
+from worker.lease import LeaseManager, TurnAwayWatch
 from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError
 from worker.search import NOT_ABOUT_THE_JOB, Candidate, JobSearch
@@ -346,7 +346,7 @@ class Worker:
             candidate.slot,
             *map(show_amount, (job.terms.price, job.terms.stake, job.terms.deposit)),
         )
-        if job.terms.round_kind.holds_pay:
+        if job.terms.round_kind.has_pay_periods:
             wait = format_duration(pay_wait_seconds(candidate.spec))
             log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
         if self._policy.machine is not None:
@@ -380,7 +380,8 @@ class Worker:
                     pay_log=self.pay_log,
                     find_other_work=partial(self._search.find_other_work, job),
                 )
-                mismatch = self._work_and_leave(lease_manager, presence)
+                with TurnAwayWatch(lease_manager, participant.idle_seconds):
+                    mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
         # After a stop, the record that pays the last steps is still to come. So those steps do not count as unpaid.
@@ -411,7 +412,7 @@ class Worker:
                 self._handle_failure(job, error)
                 lease_manager.leave(error)
             self.close()
-            # Stay in contact while leaving, so that the verifiers test the job before they blame this worker.
+            # Stay in contact while leaving, so that the verifier tests the job before it blames this worker.
             lease_manager.release()
         except (KeyboardInterrupt, DeviceError):
             self._delete_files(job)

@@ -2,7 +2,7 @@
 
 1. A round record on the chain puts the worker on the roster, and names the checkpoint from which it starts.
 2. In each step the worker computes a gradient, applies it, and publishes it as a signed update.
-3. The verifiers follow behind. They apply the same updates, and audit some of the steps.
+3. The verifier follows behind. It applies the same updates, and audits some of the steps.
 4. Their next record ends the round, and pays for its steps.
 
 The worker does not wait for that record. Its run goes on across rounds, until a worker of its pipeline changes.
@@ -51,7 +51,7 @@ def _train_step(run: TrainingRun, state: Checkpoint) -> Checkpoint:
 
     with run.reporting_divergence():
         update, claim = run.compute_update(state.weights, batch)
-        # Worker and verifiers all step with the quantized gradient, so they have bit-identical weights.
+        # Worker and verifier both step with the quantized gradient, so they have bit-identical weights.
         assert update.gradient is not None
         state = step_optimizer(update.gradient)
     run.publish_update(update, claim)

@@ -4,7 +4,7 @@
    step with it, even one that is not on the roster, so that it is ready to take over.
 2. Each replica on the roster computes one update from those weights, and publishes it. With local steps, it does as
    many as let it deliver by the round's stated time.
-3. The workers wait while the verifiers check and merge the updates, and send the next record.
+3. The workers wait while the verifier checks and merges the updates, and sends the next record.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class SwarmMember:
 
     @cached_property
     def _qualifying_step(self) -> QualifyingStepMessage | None:
-        """The message of the qualifying step, or None after NaN or Inf. The verifiers then end the job."""
+        """The message of the qualifying step, or None after NaN or Inf. The verifier then ends the job."""
         spec, model = self._session.spec, self._context.trainer
         model.cursor = None
         try:

@@ -10,7 +10,7 @@ struct Config {
     address owner; // The first owner of the registry.
     address coordinator;
     uint16 coordinatorFeeBps; // In hundredths of a percent, on top of all pay.
-    uint32 acceptancePeriod; // A job ends if its verifiers do not accept it within this time.
+    uint32 acceptancePeriod; // A job ends if its verifier does not accept it within this time.
     uint32 minHoldPeriod; // A worker cannot leave an open job for this long after its claim.
     uint32 gracePeriod; // Records are still taken for this long after a job is closed.
     uint32 slashablePeriod; // A lease can be slashed for this long after its end. Unbonding takes as long.

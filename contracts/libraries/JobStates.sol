@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {BitMaps} from "@openzeppelin/contracts/utils/structs/BitMaps.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Terms} from "./JobTerms.sol";
 import {LeaseId} from "./RoundRecords.sol";
-import {PayrollTotals, StoredSample} from "./Samples.sol";
+import {PayrollTotals} from "./Settlements.sol";
 
 // The time of an event that is not scheduled.
 uint40 constant NEVER = type(uint40).max;
@@ -20,8 +21,8 @@ struct Job {
     uint40 number; // The short number that user interfaces show. It counts from 1.
     uint40 postedAt;
     uint40 acceptedAt; // Or 0.
-    bool lacksVerifiers; // Whether a removal of a verifier has ended the job. Only views set it.
-    uint128 paid; // The released and the burnt pay, and the verifiers' earnings. The coordinator's fees come on top.
+    bool lacksVerifier; // Whether the removal of its verifier has ended the job. Only views set it.
+    uint128 paid; // The released and the burnt pay, and the verifier's earnings. The coordinator's fees come on top.
     uint32 recordedSteps; // The recorded steps of the stage that has the most.
     uint32 rounds;
     uint16 openLeases; // The leases that have neither left nor been dropped.
@@ -49,21 +50,22 @@ struct Lease {
 }
 
 /// @notice One account's pay and stake in one job, over all its leases. Pay is counted in steps, as in `StepTotals`.
-/// @dev A claim creates both storage slots, and a swarm's record touches only the first. That keeps wide records cheap.
+/// @dev A claim creates both storage slots, and a record touches only the first. That keeps wide records cheap.
 struct StoredPosition {
     uint48 held;
-    uint32 newestSample;
+    uint40 heldSince; // When its held pay began, or was last settled in part.
     bool slashed;
     bool listed; // Whether the job is in the account's `reservingJobs`.
     uint16 openLeases; // The leases that have neither left nor been dropped.
-    uint32 burntDeposits; // How many deposits were burnt since the newest claim.
-    uint40 lockedUntil; // One slashable period after the newest failed sample or faulty drop.
+    uint24 burntDeposits; // How many deposits were burnt since the newest claim.
+    uint40 lockedUntil; // One slashable period after the newest failed settlement or faulty drop.
     uint40 leftAt; // When a lease has last left a swarm.
     uint32 lastLateRound; // The last record that can still have an update of that lease.
     uint48 released;
     uint48 frozen;
     uint48 burnt;
     uint48 returned;
+    uint32 passes; // The settlements that have released some of its pay.
     uint16 reservedSlots; // The most slots that it has held at once while the reservation has lasted.
 }
 
@@ -75,7 +77,8 @@ struct JobState {
     mapping(uint16 slot => uint32) newestLease;
     mapping(uint16 slot => mapping(uint32 number => Lease)) leases;
     mapping(address worker => StoredPosition) positions;
-    mapping(uint32 number => StoredSample) samples;
+    address[] workers; // The accounts that have a position, in the order of their first claims.
+    BitMaps.BitMap settlements; // The numbers that have applied.
 }
 
 struct Claim {
@@ -107,9 +110,10 @@ struct Deployment {
 library JobStates {
     error UnknownLease(uint16 slot, uint32 lease);
 
-    /// @dev A job ends early when fewer than its threshold of verifiers are still admitted.
+    /// @dev A job ends early when its verifier is removed.
     function endsAt(JobState storage state, VerifierRegistry registry) internal view returns (uint40) {
-        return earlier(state.job.endsAt, registry.quorumEndsAt(state.terms.verifiers, state.terms.threshold));
+        uint40 removedAt = registry.removedAt(state.terms.verifier);
+        return removedAt == 0 ? state.job.endsAt : earlier(state.job.endsAt, removedAt);
     }
 
     /// @dev A lease ends when its worker leaves, is dropped or is banned, or when the job ends.

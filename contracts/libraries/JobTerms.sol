@@ -9,16 +9,14 @@ struct Terms {
     uint16 stages; // The model is split into this many pipeline stages.
     uint16 replicas; // This many pipelines train in parallel.
     uint32 steps; // The steps of all replicas together.
-    uint8 threshold; // How many verifiers must sign a round record or a settlement.
     uint40 deadline; // Slots can be claimed before this time.
-    uint16 samplesPerRecord; // The most samples that a swarm's record closes for their age.
-    uint96 verifierPrice; // Each verifier gets this for a step.
+    uint96 verifierPrice; // The verifier gets this for a step.
     uint96 price; // A worker's price is for one step of one stage.
-    uint96 startFee; // Each verifier gets this at the acceptance.
+    uint96 startFee; // The verifier gets this at the acceptance.
     uint96 storageFee; // The coordinator gets this in proportion to the recorded steps.
     uint96 stake; // What a slot reserves of its worker's stake. A slash takes half as much.
     uint96 deposit; // The part of that stake which a drop can burn.
-    address[] verifiers; // In ascending order.
+    address verifier; // It sends the job's records and settlements, and so is trusted with the budget.
     address[] allowedWorkers; // An empty list allows everybody.
 }
 
@@ -36,7 +34,6 @@ struct Bounds {
 /// @title JobTerms
 /// @notice The rules and sums that follow from the terms of a job alone.
 library JobTerms {
-    uint256 private constant MAX_VERIFIERS = 7;
     uint256 private constant MIN_DEPOSITS_IN_STAKE = 4;
 
     error TermOutOfBounds(string term, uint256 value, uint256 lowest, uint256 highest);
@@ -47,7 +44,6 @@ library JobTerms {
         requireWithin("replicas", terms.replicas, 1, bounds.maxSlots / terms.stages);
         requireWithin("steps", terms.steps, 1, bounds.maxSteps);
         requireWithin("deadline", terms.deadline, block.timestamp + 1, block.timestamp + bounds.maxDuration);
-        requireWithin("samplesPerRecord", terms.samplesPerRecord, 1, bounds.maxSlots);
         requireWithin("verifierPrice", terms.verifierPrice, 0, bounds.maxPrice);
         requireWithin("price", terms.price, 1, bounds.maxPrice);
         // A job cannot tie up more stake than it offers to pay.
@@ -56,8 +52,6 @@ library JobTerms {
         // A drop needs no countersignature, so it must cost less than a slash.
         requireWithin("deposit", terms.deposit, minDeposit, Math.max(minDeposit, terms.stake / MIN_DEPOSITS_IN_STAKE));
         requireWithin("allowedWorkers", terms.allowedWorkers.length, 0, bounds.maxAllowedWorkers);
-        requireWithin("verifiers", terms.verifiers.length, 1, MAX_VERIFIERS);
-        requireWithin("threshold", terms.threshold, terms.verifiers.length / 2 + 1, terms.verifiers.length);
     }
 
     function isSwarm(Terms storage terms) internal view returns (bool) {
@@ -65,33 +59,24 @@ library JobTerms {
     }
 
     function allowsWorker(Terms storage terms, address worker) internal view returns (bool) {
-        return terms.allowedWorkers.length == 0 || _contains(terms.allowedWorkers, worker);
-    }
-
-    function hasVerifier(Terms storage terms, address account) internal view returns (bool) {
-        return _contains(terms.verifiers, account);
+        for (uint256 i = 0; i < terms.allowedWorkers.length; ++i) {
+            if (terms.allowedWorkers[i] == worker) return true;
+        }
+        return terms.allowedWorkers.length == 0;
     }
 
     function slotCount(Terms storage terms) internal view returns (uint16) {
         return terms.stages * terms.replicas;
     }
 
-    /// @notice Returns what workers and verifiers earn if all steps are paid, with start fees.
+    /// @notice Returns what the workers and the verifier earn if all steps are paid, with the start fee.
     function wholePay(Terms memory terms) internal pure returns (uint256) {
         uint256 workersPerStep = uint256(terms.price) * terms.stages;
-        uint256 verifiersPerStep = terms.verifierPrice * terms.verifiers.length;
-        return (workersPerStep + verifiersPerStep) * terms.steps + terms.startFee * terms.verifiers.length;
+        return (workersPerStep + terms.verifierPrice) * terms.steps + terms.startFee;
     }
 
     /// @notice Reverts unless a value is from `lowest` to `highest`.
     function requireWithin(string memory term, uint256 value, uint256 lowest, uint256 highest) internal pure {
         if (value < lowest || value > highest) revert TermOutOfBounds(term, value, lowest, highest);
-    }
-
-    function _contains(address[] storage accounts, address account) private view returns (bool) {
-        for (uint256 i = 0; i < accounts.length; ++i) {
-            if (accounts[i] == account) return true;
-        }
-        return false;
     }
 }

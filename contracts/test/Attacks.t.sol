@@ -4,7 +4,7 @@ pragma solidity ^0.8.28;
 import {Court} from "../Court.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Samples.sol";
+import {Outcome} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {Payroll} from "../Payroll.sol";
 import {Reservations} from "../Reservations.sol";
@@ -14,62 +14,51 @@ import {Fixture} from "./Fixture.sol";
 
 /// @notice Attacks by parties that nobody has to trust.
 contract TrustAttacksTest is Fixture {
-    function test_FreeAccountsCannotBecomeTheQuorum() public {
-        address[] memory attackers = makeSigners(300, 3);
-        for (uint256 i = 0; i < 3; ++i) {
-            join(attackers[i]);
-            setHotKey(attackers[i], verifiers[i], 0);
-        }
-        RoundRecord memory record = payRecord(claim(attackers[0], 0), STEPS);
-        bytes[] memory signatures = signByTwo(attackers, market.recordDigest(record));
-        vm.expectPartialRevert(VerifierRegistry.TooFewSignatures.selector);
-        market.closeRound(record, signatures);
+    function test_NamingTheVerifierAsHotKeyGivesNoRight() public {
+        setHotKey(RIVAL, verifier, 0);
+        RoundRecord memory record = payRecord(claim(RIVAL, 0), STEPS);
+        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.prank(RIVAL);
+        market.closeRound(record);
     }
 
     function test_ASubmitterCannotVerifyItsOwnJob() public {
         Terms memory terms = defaultTerms();
-        terms.verifiers = only(SUBMITTER);
-        terms.threshold = 1;
+        terms.verifier = SUBMITTER;
         vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
         offer(terms);
     }
 
-    function test_OneLiarOfThreeTakesNothing() public {
+    function test_AVerifierAloneSlashesNobody() public {
         LeaseId memory id = claim(WORKER, 0);
-        address liar = verifiers[0];
-        address ownKey = makeSigners(300, 1)[0];
-        setHotKey(liar, ownKey, 0);
-        Court.Report memory report = makeReport(liar, id);
+        address ownKey = makeSigner(300);
+        setHotKey(verifier, ownKey, 0);
+        Court.Report memory report = makeReport(verifier, id);
         expectRefusedSlash(encodeSlash(report, new address[](0)), Court.WrongCountersignerCount.selector);
-        expectRefusedSlash(encodeSlash(report, only(liar)), Court.ReporterCannotCountersign.selector);
+        expectRefusedSlash(encodeSlash(report, only(verifier)), Court.DuplicateSigner.selector);
         expectRefusedSlash(encodeSlash(report, only(ownKey)), VerifierRegistry.NotAdmitted.selector);
-        privateKeys[verifiers[2]] = privateKeys[ownKey];
-        expectRefusedSlash(encodeSlash(id), VerifierRegistry.TooFewSignatures.selector);
-        expectRefusedRecord(dropRecord(id), VerifierRegistry.TooFewSignatures.selector);
+        privateKeys[judge] = privateKeys[ownKey];
+        expectRefusedSlash(encodeSlash(id), StakeVault.NotAuthorized.selector);
         assertStake(WORKER, BONDED, STAKE);
     }
 
-    function test_ALargeDepositDoesNotLetOneVerifierBurnTheStake() public {
+    function test_ALargeDepositDoesNotLetTheVerifierBurnTheStake() public {
         Terms memory terms = defaultTerms();
-        terms.verifiers = only(verifiers[0]);
-        terms.threshold = 1;
         terms.deposit = STAKE;
         vm.expectPartialRevert(JobTerms.TermOutOfBounds.selector);
         offer(terms);
         terms.deposit = STAKE / 4;
         jobId = post(terms);
-        RoundRecord memory record = dropRecord(claim(WORKER, 0));
-        market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
+        closeRound(dropRecord(claim(WORKER, 0)));
         assertStake(WORKER, BONDED - SLASH / 2, 0);
     }
 
-    function test_ARecordIsEitherRefusedOrPaidAtOnce() public {
-        jobId = post(soloTerms());
+    function test_ARecordIsEitherRefusedOrItsPayIsCovered() public {
         LeaseId memory id = claim(WORKER, 0);
         bytes32 newest = getJob().newestRecord;
         expectRefusedRecord(payRecord(id, type(uint32).max), Payroll.TooManySteps.selector);
         assertEq(getJob().newestRecord, newest, "the worker sees no record");
-        closeRound(payRecord(id, STEPS));
+        pay(id, STEPS);
         assertEq(withdraw(WORKER), STEPS * PRICE, "pay");
     }
 
@@ -89,12 +78,12 @@ contract TrustAttacksTest is Fixture {
         assertStake(WORKER, BONDED - 30 * DEPOSIT, STAKE);
     }
 
-    function test_VerifiersReachOnlyTheBudgetOfTheirJob() public {
+    function test_AVerifierReachesOnlyTheBudgetOfItsJob() public {
         jobId = post(defaultTerms());
         for (uint16 slot = 0; slot < 2; ++slot) closeRound(payRecord(claim(RIVAL, slot), STEPS));
         expectRefusedRecord(payRecord(claim(RIVAL, 2), 1), Payroll.TooManySteps.selector);
         closeRound(lastRecord());
-        passAllSamples();
+        settle(RIVAL, type(uint48).max, Outcome.Passed);
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
     }
 
@@ -107,8 +96,8 @@ contract TrustAttacksTest is Fixture {
             closeRound(payRecord(own, 1));
             closeRound(payRecord(claim(WORKER, 1), STEPS));
             closeRound(lastRecord());
-            settle(1, spoils == 1 ? Outcome.Failed : Outcome.Passed);
-            settle(2, spoils == 1 ? Outcome.Spoiled : Outcome.Passed);
+            settle(SUBMITTER, 1, spoils == 1 ? Outcome.Failed : Outcome.Passed);
+            settle(WORKER, STEPS, spoils == 1 ? Outcome.Spoiled : Outcome.Passed);
             if (spoils == 1) slash(own);
             market.refundJob(jobId);
             proceeds[spoils] = withdraw(SUBMITTER);
@@ -246,12 +235,12 @@ contract CombinedAttacksTest is Fixture {
         expectRefusedSlash(slashes[2], Reservations.NoLongerSlashable.selector);
     }
 
-    function test_ADropAndASlashCostTheSameInEitherOrderAndLeavePayAlone() public {
+    function test_ADropAndASlashCostTheSameInEitherOrderAndLeaveReleasedPayAlone() public {
         jobId = post(soloTerms());
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 1);
+        pay(first, 5);
         slash(first);
-        closeRound(payRecord(first, 5));
         closeRound(faultRecord(first));
         closeRound(faultRecord(second));
         slash(second);
@@ -315,7 +304,7 @@ contract LimitsTest is Fixture {
         jobId = post(soloTerms());
         for (uint256 i = 0; i < 5; ++i) {
             LeaseId memory id = claim(WORKER, 0);
-            closeRound(payRecord(id, 1));
+            pay(id, 1);
             wait(MIN_HOLD);
             closeRound(dropRecord(id));
         }
@@ -324,14 +313,7 @@ contract LimitsTest is Fixture {
     }
 
     function test_AHostileVerifierBurnsDepositsUntilItIsRemoved() public {
-        Terms memory terms = defaultTerms();
-        terms.verifiers = only(verifiers[0]);
-        terms.threshold = 1;
-        jobId = post(terms);
-        for (uint256 i = 0; i < 5; ++i) {
-            RoundRecord memory record = dropRecord(claim(WORKER, 0));
-            market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
-        }
+        for (uint256 i = 0; i < 5; ++i) closeRound(dropRecord(claim(WORKER, 0)));
         assertStake(WORKER, BONDED - 5 * DEPOSIT, 0);
     }
 
@@ -345,11 +327,11 @@ contract LimitsTest is Fixture {
     }
 
     function test_AVerifierCanTakeTheShareOfACountersigner() public {
-        Court.Report memory report = makeReport(verifiers[0], claim(WORKER, 0));
-        bytes memory pending = encodeSlash(report, only(verifiers[1]));
-        sendSlash(encodeSlash(report, only(verifiers[2])));
+        Court.Report memory report = makeReport(verifier, claim(WORKER, 0));
+        bytes memory pending = encodeSlash(report, only(judge));
+        sendSlash(encodeSlash(report, only(admit(makeSigner(300)))));
         expectRefusedSlash(pending, Reservations.AlreadySlashed.selector);
-        assertEq(balanceOf(verifiers[1]), 0, "the share of the verifier that has replayed the step");
+        assertEq(balanceOf(judge), 0, "the share of the judge that has replayed the step");
     }
 
     /// @dev Leaving a single replica frees the stake, and so the limit of a hot key, while the lease is slashable.
@@ -368,20 +350,17 @@ contract LimitsTest is Fixture {
         for (uint256 i = 0; i < 4; ++i) sendSlash(slashes[i]);
         closeRound(dropRecord(LeaseId(0, 1)));
         assertStake(WORKER, 0, 0);
-        assertEq(vault.burnt() + 2 * balanceOf(verifiers[0]), STAKE, "taken");
+        assertEq(vault.burnt() + 2 * balanceOf(verifier), STAKE, "taken");
         assertEq(vault.escrow(), 5 * BUDGET, "escrow");
     }
 
-    function test_TheLimitOfAHotKeyDoesNotBoundItsSignatures() public {
-        jobId = post(soloTerms());
-        address[] memory stolen = makeSigners(300, 3);
-        for (uint256 i = 0; i < 3; i += 2) {
-            setHotKey(verifiers[i], stolen[i], 0);
-            privateKeys[verifiers[i]] = privateKeys[stolen[i]];
-        }
-        closeRound(payRecord(claim(RIVAL, 0), STEPS));
+    function test_TheLimitOfAVerifiersHotKeyDoesNotProtectTheBudget() public {
+        setHotKey(verifier, HOT_KEY, 0);
+        RoundRecord memory record = payRecord(claim(RIVAL, 0), STEPS);
+        vm.startPrank(HOT_KEY);
+        market.closeRound(record);
+        market.settle(jobId, only(makeSettlement(RIVAL, STEPS, Outcome.Passed)));
+        vm.stopPrank();
         assertEq(withdraw(RIVAL), STEPS * PRICE, "the pay of a whole stage");
-        slash(claim(WORKER, 1));
-        assertStake(WORKER, BONDED - SLASH, 0);
     }
 }

@@ -6,7 +6,7 @@ import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
 import {Job} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {Reservations} from "../Reservations.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -21,16 +21,16 @@ contract CourtTest is Fixture {
     }
 
     function test_ASlashTakesHalfRewardsTheSignersAndBans() public {
-        Court.Report memory report = makeReport(verifiers[0], _accused);
+        Court.Report memory report = makeReport(verifier, _accused);
         bytes32 caseId = court.reportDigest(report);
         bytes memory data = encodeSlash(_accused);
         claim(WORKER, 1); // Half of two slots is one whole stake.
         vm.expectEmit();
-        emit Court.StakeSlashed(jobId, caseId, WORKER, report, only(verifiers[2]), STAKE);
+        emit Court.StakeSlashed(jobId, caseId, WORKER, report, only(judge), STAKE);
         sendSlash(data);
         assertStake(WORKER, BONDED - STAKE, 0);
-        assertEq(balanceOf(verifiers[0]), 10_001, "the reporter's share");
-        assertEq(balanceOf(verifiers[2]), 10_001, "the countersigner's share");
+        assertEq(balanceOf(verifier), 10_001, "the reporter's share");
+        assertEq(balanceOf(judge), 10_001, "the countersigner's share");
         assertEq(vault.burnt(), STAKE - 20_002, "burnt");
         assertEq(vault.escrow(), BUDGET, "escrow");
         assertTrue(getSlot(0).vacant && getSlot(1).vacant, "all its slots are vacant");
@@ -50,29 +50,27 @@ contract CourtTest is Fixture {
     function test_AnAccountIsSlashedOnceInAJob() public {
         LeaseId memory other = claim(WORKER, 1);
         slash(_accused);
-        bytes memory data = encodeSlash(makeReport(verifiers[1], _accused), only(verifiers[0]));
-        expectRefusedSlash(data, Reservations.AlreadySlashed.selector);
+        expectRefusedSlash(encodeSlash(_accused), Reservations.AlreadySlashed.selector);
         expectRefusedSlash(encodeSlash(other), Reservations.AlreadySlashed.selector);
     }
 
-    function test_TheReporterVerifiesTheJobAndTheCountersignerNeedNot() public {
-        address outsider = admit(makeSigners(300, 1))[0];
-        bytes memory data = encodeSlash(makeReport(outsider, _accused), only(verifiers[0]));
+    function test_OnlyTheJobsVerifierReports() public {
+        bytes memory data = encodeSlash(makeReport(judge, _accused), only(verifier));
         expectRefusedSlash(data, Reservations.NotVerifierOfJob.selector);
-        sendSlash(encodeSlash(makeReport(verifiers[0], _accused), only(outsider)));
     }
 
     function test_ARemovedVerifierNeitherReportsNorCountersigns() public {
-        remove(verifiers[0]);
-        expectRefusedSlash(encodeSlash(_accused), VerifierRegistry.TooFewSignatures.selector);
-        bytes memory data = encodeSlash(makeReport(verifiers[1], _accused), only(verifiers[0]));
-        expectRefusedSlash(data, VerifierRegistry.NotAdmitted.selector);
+        remove(judge);
+        expectRefusedSlash(encodeSlash(_accused), VerifierRegistry.NotAdmitted.selector);
+        judge = admit(makeSigner(300));
+        remove(verifier);
+        expectRefusedSlash(encodeSlash(_accused), VerifierRegistry.NotAdmitted.selector);
     }
 
     function test_AReportNamesTheKeyOfTheLease() public {
-        Court.Report memory report = makeReport(verifiers[0], _accused);
+        Court.Report memory report = makeReport(verifier, _accused);
         report.key = RIVAL;
-        expectRefusedSlash(encodeSlash(report, only(verifiers[1])), Reservations.WrongKey.selector);
+        expectRefusedSlash(encodeSlash(report, only(judge)), Reservations.WrongKey.selector);
     }
 
     function test_SlashesEndWithTheSlashablePeriod() public {
@@ -87,19 +85,24 @@ contract CourtTest is Fixture {
         config.countersignatures = 2;
         deployAndJoin(config);
         jobId = post(defaultTerms());
-        Court.Report memory report = makeReport(verifiers[0], claim(WORKER, 0));
-        expectRefusedSlash(encodeSlash(report, only(verifiers[1])), Court.WrongCountersignerCount.selector);
+        Court.Report memory report = makeReport(verifier, claim(WORKER, 0));
+        expectRefusedSlash(encodeSlash(report, only(judge)), Court.WrongCountersignerCount.selector);
         address[] memory others = new address[](2);
-        (others[0], others[1]) = (verifiers[1], verifiers[1]);
-        expectRefusedSlash(encodeSlash(report, others), VerifierRegistry.VerifiersNotAscending.selector);
-        others[1] = verifiers[2];
+        others[0] = others[1] = judge;
+        expectRefusedSlash(encodeSlash(report, others), Court.DuplicateSigner.selector);
+        others[1] = admit(makeSigner(300));
         sendSlash(encodeSlash(report, others));
-        for (uint256 i = 0; i < 3; ++i) assertEq(balanceOf(verifiers[i]), 3333, "share");
+        assertEq(balanceOf(verifier), 3333, "the reporter's share");
+        for (uint256 i = 0; i < 2; ++i) assertEq(balanceOf(others[i]), 3333, "a countersigner's share");
+
+        report = makeReport(verifier, claim(RIVAL, 0));
+        (others[0], others[1]) = (others[1], others[0]);
+        sendSlash(encodeSlash(report, others));
     }
 
     function test_OnlyTheCourtSlashes() public {
         vm.expectPartialRevert(Market.NotCourt.selector);
-        market.slashStake(jobId, _accused, WORKER, verifiers[0]);
+        market.slashStake(jobId, _accused, WORKER, verifier);
     }
 
     function testFuzz_SlashingAFriendNeverPays(uint96 extraStake) public {
@@ -109,7 +112,7 @@ contract CourtTest is Fixture {
         slash(claim(RIVAL, 0));
         uint256 lost = BONDED - getAccount(RIVAL).stake;
         assertEq(lost, terms.stake / 2, "slashed");
-        assertEq(balanceOf(verifiers[0]) + balanceOf(verifiers[2]) + vault.burnt(), lost, "all parts");
+        assertEq(balanceOf(verifier) + balanceOf(judge) + vault.burnt(), lost, "all parts");
         assertTrue(5 * vault.burnt() >= 4 * lost, "the friends lose four fifths");
     }
 }
@@ -119,7 +122,7 @@ contract RegistryTest is Fixture {
         vm.expectPartialRevert(Ownable.OwnableUnauthorizedAccount.selector);
         registry.admit(STRANGER);
         vm.expectPartialRevert(Ownable.OwnableUnauthorizedAccount.selector);
-        registry.remove(verifiers[0]);
+        registry.remove(verifier);
         vm.expectPartialRevert(VerifierRegistry.OwnerIsRequired.selector);
         vm.prank(OWNER);
         registry.renounceOwnership();
@@ -127,60 +130,36 @@ contract RegistryTest is Fixture {
 
     function test_AdmissionAndRemovalHappenOnce() public {
         vm.expectPartialRevert(VerifierRegistry.AlreadyAdmitted.selector);
-        admit(only(verifiers[0]));
-        remove(verifiers[0]);
-        assertEq(registry.listVerifiers().length, 2, "verifiers");
+        admit(verifier);
+        remove(verifier);
+        assertEq(registry.listVerifiers().length, 1, "verifiers");
         vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
-        remove(verifiers[0]);
+        remove(verifier);
         vm.expectPartialRevert(VerifierRegistry.WasRemoved.selector);
-        admit(only(verifiers[0]));
+        admit(verifier);
     }
 
-    function test_ARemovedVerifierIsNeitherCountedNorPaid() public {
-        jobId = post(soloTerms());
+    function test_RemovingTheVerifierEndsTheJobAndReturnsAll() public {
         LeaseId memory id = claim(WORKER, 0);
-        remove(verifiers[0]);
-        RoundRecord memory record = payRecord(id, 10);
-        expectRefusedRecord(record, VerifierRegistry.TooFewSignatures.selector);
-        market.closeRound(record, signByAll(verifiers, market.recordDigest(record)));
-        assertEq(balanceOf(verifiers[0]), 0, "pay");
-        assertEq(getJob().paid, 10 * (PRICE + 2 * VERIFIER_PRICE), "paid");
-    }
-
-    function test_RemovingTheOnlyVerifierEndsTheJobAndReturnsAll() public {
-        Terms memory terms = defaultTerms();
-        terms.verifiers = only(verifiers[0]);
-        terms.threshold = 1;
-        jobId = post(terms);
-        RoundRecord memory record = dropRecord(claim(WORKER, 0));
-        bytes[] memory signatures = signByAll(terms.verifiers, market.recordDigest(record));
-        remove(verifiers[0]);
-        vm.expectPartialRevert(Market.JobHasEnded.selector);
-        market.closeRound(record, signatures);
+        remove(judge);
+        wait(10);
+        assertTrue(!getJob().lacksVerifier, "the removal of a judge ends nothing");
+        remove(verifier);
         vm.expectPartialRevert(Market.JobIsClosed.selector);
         claim(RIVAL, 1);
+        wait(10);
         market.refundJob(jobId);
         Job memory job = getJob();
-        assertTrue(job.lacksVerifiers && job.closesAt == START && job.endsAt == START, "ended by the removal");
+        assertTrue(job.lacksVerifier && job.closesAt == START + 10 && job.endsAt == START + 10, "ended by the removal");
+        assertEq(market.getLease(jobId, id).endsAt, START + 10, "the end of the lease");
         assertEq(balanceOf(SUBMITTER), job.budget, "refund");
         assertStake(WORKER, BONDED, 0);
     }
 
-    function test_AJobEndsAtTheRemovalThatBreaksItsThreshold() public {
-        LeaseId memory id = claim(WORKER, 0);
-        remove(verifiers[2]);
-        wait(10);
-        assertTrue(!getJob().lacksVerifiers, "two are enough");
-        remove(verifiers[0]);
-        wait(10);
-        remove(verifiers[1]);
-        assertEq(market.getLease(jobId, id).endsAt, START + 10, "end");
-    }
-
     function test_ARemovalDoesNotChangeAJobThatHasEnded() public {
         closeRound(lastRecord());
-        remove(verifiers[0]);
-        remove(verifiers[1]);
-        assertTrue(!getJob().lacksVerifiers, "ended by its last record");
+        wait(10);
+        remove(verifier);
+        assertTrue(!getJob().lacksVerifier && getJob().endsAt == START, "ended by its last record");
     }
 }

@@ -6,7 +6,7 @@ import {Config} from "../libraries/Config.sol";
 import {Job} from "../libraries/JobStates.sol";
 import {Bounds, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {Outcome, Sample, Settlement, StepTotals} from "../libraries/Samples.sol";
+import {Outcome, Settlement, StepTotals} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -25,8 +25,8 @@ abstract contract Fixture is Assertions {
     uint32 internal constant STEPS = 100;
     uint96 internal constant PRICE = 3000;
     uint96 internal constant VERIFIER_PRICE = 101;
-    // 100 steps of 2 stages and 3 verifiers, and 2.5 % on top.
-    uint128 internal constant BUDGET = 646_057;
+    // 100 steps of 2 stages and the verifier, and 2.5 % on top.
+    uint128 internal constant BUDGET = 625_352;
     uint96 internal constant MIN_STAKE = 40_000;
     uint96 internal constant MIN_DEPOSIT = 1000;
     // The stake is odd, and a fifth of its half cannot be shared evenly. So rounding shows in every test.
@@ -49,15 +49,16 @@ abstract contract Fixture is Assertions {
     Market internal market;
     Court internal court;
     VerifierRegistry internal registry;
-    address[] internal verifiers;
+    address internal verifier;
+    address internal judge;
     mapping(address signer => uint256) internal privateKeys;
     bytes32 internal jobId;
     uint256 private _salt;
+    uint32 private _settlements;
 
     function setUp() public virtual {
         vm.warp(START);
         token = new OddToken(6);
-        verifiers = makeSigners(100, 3);
         deployAndJoin(defaultConfig());
         jobId = post(defaultTerms());
     }
@@ -70,7 +71,8 @@ abstract contract Fixture is Assertions {
         join(SUBMITTER);
         join(WORKER);
         join(RIVAL);
-        admit(verifiers);
+        verifier = admit(makeSigner(100));
+        judge = admit(makeSigner(101));
     }
 
     /// @dev Uses the optimized build, and reverts as the constructor does. `new` would compile a copy for each test.
@@ -114,34 +116,24 @@ abstract contract Fixture is Assertions {
         terms.stages = 2;
         terms.replicas = 2;
         terms.steps = STEPS;
-        terms.threshold = 2;
         terms.deadline = clock() + DURATION;
-        terms.samplesPerRecord = 1;
         terms.verifierPrice = VERIFIER_PRICE;
         terms.price = PRICE;
         terms.stake = STAKE;
         terms.deposit = DEPOSIT;
-        terms.verifiers = verifiers;
+        terms.verifier = verifier;
     }
 
-    /// @dev One replica of 2 stages, which is paid at once. Its budget is the same.
+    /// @dev One replica of 2 stages. Its budget is the same.
     function soloTerms() internal view returns (Terms memory terms) {
         terms = defaultTerms();
         terms.replicas = 1;
     }
 
-    /// @dev Returns addresses in ascending order, and remembers their private keys.
-    function makeSigners(uint256 firstKey, uint256 count) internal returns (address[] memory signers) {
-        signers = new address[](count);
-        for (uint256 i = 0; i < count; ++i) {
-            address signer = vm.addr(firstKey + i);
-            privateKeys[signer] = firstKey + i;
-            uint256 position = i;
-            for (; position > 0 && signers[position - 1] > signer; --position) {
-                signers[position] = signers[position - 1];
-            }
-            signers[position] = signer;
-        }
+    /// @dev Returns the address of a private key, and remembers the key.
+    function makeSigner(uint256 key) internal returns (address signer) {
+        signer = vm.addr(key);
+        privateKeys[signer] = key;
     }
 
     function join(address account) internal {
@@ -157,17 +149,15 @@ abstract contract Fixture is Assertions {
         vault.setHotKey(hotKey, limit);
     }
 
-    function admit(address[] memory accounts) internal returns (address[] memory) {
-        for (uint256 i = 0; i < accounts.length; ++i) {
-            vm.prank(OWNER);
-            registry.admit(accounts[i]);
-        }
-        return accounts;
+    function admit(address account) internal returns (address) {
+        vm.prank(OWNER);
+        registry.admit(account);
+        return account;
     }
 
-    function remove(address verifier) internal {
+    function remove(address account) internal {
         vm.prank(OWNER);
-        registry.remove(verifier);
+        registry.remove(account);
     }
 
     function offer(Terms memory terms) internal returns (bytes32) {
@@ -175,13 +165,14 @@ abstract contract Fixture is Assertions {
         return market.postJob(terms, bytes32(++_salt));
     }
 
-    /// @dev Posts a job, and lets all its verifiers accept it.
+    /// @dev Posts a job, and lets its verifier accept it.
     function post(Terms memory terms) internal returns (bytes32 id) {
         id = offer(terms);
         RoundRecord memory record;
         record.job = id;
         record.parent = id;
-        market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
+        vm.prank(terms.verifier);
+        market.closeRound(record);
     }
 
     function unbond(address account, uint128 amount) internal {
@@ -249,57 +240,56 @@ abstract contract Fixture is Assertions {
         return abi.encodePacked(r, s, v);
     }
 
-    /// @dev The first and the last of a group of three sign.
-    function signByTwo(address[] memory group, bytes32 digest) internal view returns (bytes[] memory signatures) {
-        signatures = new bytes[](3);
-        signatures[0] = sign(group[0], digest);
-        signatures[2] = sign(group[2], digest);
-    }
-
     function signByAll(address[] memory group, bytes32 digest) internal view returns (bytes[] memory signatures) {
         signatures = new bytes[](group.length);
         for (uint256 i = 0; i < group.length; ++i) signatures[i] = sign(group[i], digest);
     }
 
-    function signRecord(RoundRecord memory record) internal view returns (bytes[] memory) {
-        return signByTwo(verifiers, market.recordDigest(record));
-    }
-
     function closeRound(RoundRecord memory record) internal returns (bytes32) {
-        return market.closeRound(record, signRecord(record));
+        vm.prank(verifier);
+        return market.closeRound(record);
     }
 
     function expectRefusedRecord(RoundRecord memory record, bytes4 selector) internal {
-        bytes[] memory signatures = signRecord(record);
         vm.expectPartialRevert(selector);
-        market.closeRound(record, signatures);
+        closeRound(record);
     }
 
-    function makeSettlement(uint32 sample, Outcome outcome) internal view returns (Settlement memory) {
-        Sample memory stored = getSample(sample);
-        return Settlement(jobId, sample, stored.worker, stored.steps, outcome);
+    /// @dev Returns a settlement with a new number, of steps that no record has merged.
+    function makeSettlement(address worker, uint48 steps, Outcome outcome) internal returns (Settlement memory) {
+        return Settlement(++_settlements, worker, steps, outcome, 0);
     }
 
-    function settle(uint32 sample, Outcome outcome) internal {
-        (, Terms memory terms, ) = market.getJob(jobId);
-        Settlement memory settlement = makeSettlement(sample, outcome);
-        market.settle(settlement, signByAll(terms.verifiers, market.settlementDigest(settlement)));
+    function settle(Settlement[] memory settlements) internal {
+        vm.prank(verifier);
+        market.settle(jobId, settlements);
     }
 
-    function passAllSamples() internal {
-        uint32 count = getJob().payroll.numSamples;
-        for (uint32 sample = 1; sample <= count; ++sample) settle(sample, Outcome.Passed);
+    function settle(address worker, uint48 steps, Outcome outcome) internal {
+        settle(only(makeSettlement(worker, steps, outcome)));
     }
 
-    function expectRefusedSettlement(Settlement memory settlement, bytes4 selector) internal {
-        bytes[] memory signatures = signByTwo(verifiers, market.settlementDigest(settlement));
-        vm.expectPartialRevert(selector);
-        market.settle(settlement, signatures);
+    function passHeldPay() internal {
+        Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+        for (uint256 i = 0; i < positions.length; ++i) {
+            settle(positions[i].worker, positions[i].steps.held, Outcome.Passed);
+        }
     }
 
-    function resolve(uint32 sample, bool release) internal {
+    /// @dev Records some steps, and releases their pay.
+    function pay(LeaseId memory id, uint32 steps) internal {
+        closeRound(payRecord(id, steps));
+        settle(market.getLease(jobId, id).worker, steps, Outcome.Passed);
+    }
+
+    function resolveHeld(address worker, bool release) internal {
         vm.prank(OWNER);
-        market.resolveSample(jobId, sample, release);
+        market.resolvePay(jobId, worker, false, release);
+    }
+
+    function resolveFrozen(address worker, bool release) internal {
+        vm.prank(OWNER);
+        market.resolvePay(jobId, worker, true, release);
     }
 
     function makeReport(address reporter, LeaseId memory id) internal view returns (Court.Report memory) {
@@ -312,14 +302,19 @@ abstract contract Fixture is Assertions {
         accounts[0] = account;
     }
 
+    function only(Settlement memory settlement) internal pure returns (Settlement[] memory settlements) {
+        settlements = new Settlement[](1);
+        settlements[0] = settlement;
+    }
+
     function encodeSlash(Court.Report memory report, address[] memory others) internal view returns (bytes memory) {
         bytes32 digest = court.reportDigest(report);
         return abi.encodeCall(court.slash, (report, sign(report.reporter, digest), others, signByAll(others, digest)));
     }
 
-    /// @dev The first verifier reports, and the last one countersigns.
+    /// @dev The verifier reports, and the judge countersigns.
     function encodeSlash(LeaseId memory id) internal view returns (bytes memory) {
-        return encodeSlash(makeReport(verifiers[0], id), only(verifiers[2]));
+        return encodeSlash(makeReport(verifier, id), only(judge));
     }
 
     function sendSlash(bytes memory data) internal {
@@ -353,8 +348,8 @@ abstract contract Fixture is Assertions {
         return slots[slot];
     }
 
-    function getSample(uint32 sample) internal view returns (Sample memory) {
-        return market.listSamples(jobId, sample, 1)[0];
+    function getPosition(address worker) internal view returns (Market.Position memory) {
+        return market.getPosition(jobId, worker);
     }
 
     function getAccount(address account) internal view returns (StakeVault.Account memory stored) {
@@ -374,7 +369,7 @@ abstract contract Fixture is Assertions {
     /// @dev The worker must be the only one with recorded steps in the job.
     function assertSteps(address worker, StepTotals memory expected) internal view {
         bytes32 digest = keccak256(abi.encode(expected));
-        assertEq(keccak256(abi.encode(market.getPosition(jobId, worker).steps)), digest, "the worker's steps");
+        assertEq(keccak256(abi.encode(getPosition(worker).steps)), digest, "the worker's steps");
         assertEq(keccak256(abi.encode(getJob().payroll.steps)), digest, "the job's steps");
     }
 }

@@ -4,7 +4,7 @@ pragma solidity ^0.8.28;
 import {Config} from "../libraries/Config.sol";
 import {Bounds, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {Outcome, Settlement} from "../libraries/Samples.sol";
+import {Outcome, Settlement} from "../libraries/Settlements.sol";
 import {Fixture} from "./Fixture.sol";
 import {Vm} from "./Vm.sol";
 
@@ -13,28 +13,26 @@ import {Vm} from "./Vm.sol";
 /// one percent. `make gas` writes that file again.
 abstract contract Gas is Fixture {
     uint256 internal constant RECORD_GAS_LIMIT = 300_000;
+    // The cap of EIP-7825. The market can pass only 63 parts in 64 of its gas to a library.
+    uint256 internal constant MOST_GAS = (2 ** 24 * 63) / 64;
+    address internal constant SENDER = address(0x5100);
 
     LeaseId internal lease;
     bytes internal prepared;
 
-    /// @dev The verifiers are new accounts with hot keys, and all three must sign. That is the most expensive case.
+    /// @dev The verifier is a new account, and its hot key sends. That is the most expensive case.
     function setUp() public virtual override {
         super.setUp();
-        verifiers = admit(makeSigners(300, 3));
+        verifier = admit(makeSigner(300));
+        setHotKey(verifier, SENDER, 0);
         jobId = post(smallTerms());
         lease = claim(WORKER, 0);
-        address[] memory hotKeys = makeSigners(400, 3);
-        for (uint256 i = 0; i < 3; ++i) {
-            setHotKey(verifiers[i], hotKeys[i], 0);
-            privateKeys[verifiers[i]] = privateKeys[hotKeys[i]];
-        }
     }
 
     function smallTerms() internal view returns (Terms memory terms) {
         terms = defaultTerms();
         terms.stages = 1;
         terms.replicas = 1;
-        terms.threshold = 3;
         terms.startFee = 400;
         terms.storageFee = 777;
     }
@@ -47,9 +45,12 @@ abstract contract Gas is Fixture {
         record.cursors[0] = 10;
         record.last = last;
         if (last) record.dropped = record.faulty = record.roster;
-        bytes[] memory signatures = signRecord(record);
-        signatures[1] = sign(verifiers[1], market.recordDigest(record));
-        return abi.encodeCall(market.closeRound, (record, signatures));
+        return abi.encodeCall(market.closeRound, (record));
+    }
+
+    function measureAsVerifier(bytes memory data, string memory name) internal returns (uint256) {
+        vm.prank(SENDER);
+        return measure(address(market), data, name);
     }
 
     function measure(address target, bytes memory data, string memory name) internal returns (uint256 used) {
@@ -101,28 +102,47 @@ contract GasOfTheFirstRecordTest is Gas {
     }
 
     function test_FirstRecord() public {
-        assertTrue(measure(address(market), prepared, "first record") <= RECORD_GAS_LIMIT, "within the limit");
+        assertTrue(measureAsVerifier(prepared, "first record") <= RECORD_GAS_LIMIT, "within the limit");
     }
 
     function test_FirstRecordWithADropAndLast() public {
-        uint256 used = measure(address(market), _withDropAndLast, "first record, with a drop and last");
+        uint256 used = measureAsVerifier(_withDropAndLast, "first record, with a drop and last");
         assertTrue(used <= RECORD_GAS_LIMIT, "within the limit");
     }
 }
 
-contract GasOfALaterRecordTest is Gas {
+contract GasOfTheFirstSettlementTest is Gas {
     function setUp() public override {
         super.setUp();
-        (bool succeeded, ) = address(market).call(encodeRecord(false));
-        assertTrue(succeeded, "first record");
+        closeRound(payRecord(lease, 10));
+        prepared = abi.encodeCall(market.settle, (jobId, only(Settlement(1, WORKER, 10, Outcome.Passed, 2))));
+    }
+
+    function test_FirstSettlement() public {
+        measureAsVerifier(prepared, "settlement");
+    }
+}
+
+contract GasOfALaterRoundTest is Gas {
+    bytes private _settlement;
+
+    function setUp() public override {
+        super.setUp();
+        pay(lease, 10);
+        closeRound(payRecord(lease, 10));
         withdraw(WORKER);
         withdraw(COORDINATOR);
-        for (uint256 i = 0; i < 3; ++i) withdraw(verifiers[i]);
+        withdraw(verifier);
         prepared = encodeRecord(false);
+        _settlement = abi.encodeCall(market.settle, (jobId, only(Settlement(2, WORKER, 10, Outcome.Passed, 3))));
     }
 
     function test_LaterRecord() public {
-        assertTrue(measure(address(market), prepared, "later record") <= RECORD_GAS_LIMIT, "within the limit");
+        assertTrue(measureAsVerifier(prepared, "later record") <= RECORD_GAS_LIMIT, "within the limit");
+    }
+
+    function test_LaterSettlement() public {
+        measureAsVerifier(_settlement, "later settlement");
     }
 }
 
@@ -134,11 +154,11 @@ contract GasOfTheAcceptanceTest is Gas {
         record.checkpoint = 0;
         record.roster = new LeaseId[](1);
         record.cursors = new uint32[](1);
-        prepared = abi.encodeCall(market.closeRound, (record, signByAll(verifiers, market.recordDigest(record))));
+        prepared = abi.encodeCall(market.closeRound, (record));
     }
 
     function test_Acceptance() public {
-        assertTrue(measure(address(market), prepared, "acceptance") <= RECORD_GAS_LIMIT, "within the limit");
+        assertTrue(measureAsVerifier(prepared, "acceptance") <= RECORD_GAS_LIMIT, "within the limit");
     }
 }
 
@@ -164,107 +184,112 @@ contract GasOfEndingsTest is Gas {
     }
 }
 
-contract GasOfASwarmTest is Gas {
-    bytes private _settlement;
+/// @notice A job with many slots, and an account of its own in each slot.
+abstract contract GasOfAWideJob is Gas {
+    uint160 internal constant FIRST_WORKER = 0x20000;
 
-    function setUp() public override {
-        super.setUp();
+    bytes internal withDrops;
+
+    /// @dev Returns a record with work for each slot. `withDrops` also drops former workers as faulty.
+    function prepareRecords(uint16 stages, uint16 replicas, uint16 drops) internal returns (RoundRecord memory record) {
+        Config memory config = defaultConfig();
+        config.bounds = Bounds(stages, stages * replicas, 1000, DURATION, 0, PRICE, STAKE);
+        deployAndJoin(config);
+        setHotKey(verifier, SENDER, 0);
         Terms memory terms = smallTerms();
-        terms.replicas = 2;
+        terms.stages = stages;
+        terms.replicas = replicas;
+        terms.stake = MIN_STAKE;
         jobId = post(terms);
-        lease = claim(WORKER, 0);
-        (bool succeeded, ) = address(market).call(encodeRecord(false));
-        assertTrue(succeeded, "first record");
-        prepared = encodeRecord(false);
-        Settlement memory settlement = makeSettlement(1, Outcome.Passed);
-        bytes[] memory signatures = signByAll(verifiers, market.settlementDigest(settlement));
-        _settlement = abi.encodeCall(market.settle, (settlement, signatures));
+        LeaseId[] memory departed = _claimAndMoveOn(post(terms), drops);
+
+        record = _staffAllSlots(stages * replicas);
+        record.dropped = record.faulty = departed;
+        withDrops = abi.encodeCall(market.closeRound, (record));
+        record.dropped = record.faulty = new LeaseId[](0);
     }
 
-    function test_RecordWithANewSample() public {
-        measure(address(market), prepared, "swarm record");
+    /// @dev A drop costs the most if it has to reserve the stake again, and to lower the limit of a hot key.
+    function _claimAndMoveOn(bytes32 otherJob, uint16 count) private returns (LeaseId[] memory leases) {
+        leases = new LeaseId[](count);
+        uint160 firstWorker = 0x30000;
+        for (uint16 slot = 0; slot < count; ++slot) {
+            join(address(firstWorker + slot));
+            setHotKey(address(firstWorker + slot), HOT_KEY, STAKE);
+            leases[slot] = claim(address(firstWorker + slot), slot);
+        }
+        wait(MIN_HOLD);
+        for (uint16 slot = 0; slot < count; ++slot) leaveSlot(address(firstWorker + slot), leases[slot]);
+        wait(SLASHABLE);
+        for (uint16 slot = 0; slot < count; ++slot) {
+            vm.prank(address(firstWorker + slot));
+            market.claimSlot(otherJob, slot, address(firstWorker + slot));
+        }
     }
 
-    function test_Settlement() public {
-        measure(address(market), _settlement, "settlement");
+    function _staffAllSlots(uint16 slots) private returns (RoundRecord memory record) {
+        record = emptyRecord();
+        record.work = new Work[](slots);
+        record.roster = new LeaseId[](slots);
+        record.cursors = new uint32[](slots);
+        for (uint16 slot = 0; slot < slots; ++slot) {
+            join(address(FIRST_WORKER + slot));
+            record.roster[slot] = claim(address(FIRST_WORKER + slot), slot);
+            record.work[slot] = Work(slot, record.roster[slot].lease, 10, keccak256("update"));
+        }
     }
 }
 
-/// @notice The widest job of a network, with the most stages and verifiers, and an account of its own in each slot.
-contract GasOfTheWidestJobTest is Gas {
-    uint16 private constant SLOTS = 256; // `MAX_JOB_SLOTS` in sentinel_market/network/chain/deployer.py
+/// @notice The widest job of a network: `MAX_JOB_SLOTS` in sentinel_market/network/chain/deployer.py.
+contract GasOfTheWidestJobTest is GasOfAWideJob {
     uint16 private constant DROPS = 12; // `max_drops` in verifier/rounds/decision.py
-    // The cap of EIP-7825. The market can pass only 63 parts in 64 of its gas to a library.
-    uint256 private constant MOST_GAS = (2 ** 24 * 63) / 64;
 
-    bytes private _withDrops;
-
-    /// @dev The next record closes a sample of a former worker for each slot, and opens as many.
     function setUp() public override {
         super.setUp();
-        verifiers = makeSigners(500, 7);
-        Config memory config = defaultConfig();
-        config.bounds = Bounds(128, SLOTS, 1000, DURATION, 0, PRICE, STAKE);
-        deployAndJoin(config);
-        Terms memory terms = smallTerms();
-        terms.stages = 128;
-        terms.replicas = SLOTS / 128;
-        terms.threshold = 7;
-        terms.samplesPerRecord = SLOTS;
-        jobId = post(terms);
-        LeaseId[] memory departed = _claimAndMoveOn(post(terms));
-        RoundRecord memory record = _staffAllSlots(0x10000, 1);
-        record.dropped = record.roster;
-        (bool succeeded, ) = address(market).call(_encode(record));
-        assertTrue(succeeded, "the former workers");
-
-        record = _staffAllSlots(0x20000, 10);
-        prepared = _encode(record);
-        record.dropped = record.faulty = departed;
-        _withDrops = _encode(record);
+        RoundRecord memory record = prepareRecords(128, 2, DROPS);
+        prepared = abi.encodeCall(market.closeRound, (record));
     }
 
     function test_ARecordWithWorkForEachSlotFits() public {
-        assertTrue(measure(address(market), prepared, "widest record") <= MOST_GAS, "within the cap");
+        assertTrue(measureAsVerifier(prepared, "widest record") <= MOST_GAS, "within the cap");
     }
 
     function test_ARecordWithTheMostDropsFitsToo() public {
-        assertTrue(measure(address(market), _withDrops, "widest record with drops") <= MOST_GAS, "within the cap");
+        assertTrue(measureAsVerifier(withDrops, "widest record with drops") <= MOST_GAS, "within the cap");
     }
 
     function test_TheJobIsReadInOneCall() public view {
         market.getJob{gas: MOST_GAS}(jobId);
     }
+}
 
-    /// @dev A drop costs the most if it has to reserve the stake again, and to lower the limit of a hot key.
-    function _claimAndMoveOn(bytes32 otherJob) private returns (LeaseId[] memory leases) {
-        leases = new LeaseId[](DROPS);
-        for (uint16 slot = 0; slot < DROPS; ++slot) {
-            address worker = address(uint160(0x30000) + slot);
-            join(worker);
-            setHotKey(worker, HOT_KEY, STAKE);
-            leases[slot] = claim(worker, slot);
-            wait(MIN_HOLD);
-            leaveSlot(worker, leases[slot]);
-            wait(SLASHABLE);
-            vm.prank(worker);
-            market.claimSlot(otherJob, slot, worker);
-        }
+/// @notice The widest job in which verifier/rounds/decision.py lets one record drop a lease of each slot.
+contract GasOfDroppingEverySlotTest is GasOfAWideJob {
+    function setUp() public override {
+        super.setUp();
+        prepareRecords(31, 3, 93);
     }
 
-    function _staffAllSlots(uint160 firstWorker, uint32 steps) private returns (RoundRecord memory record) {
-        record = emptyRecord();
-        record.work = new Work[](SLOTS);
-        record.roster = new LeaseId[](SLOTS);
-        record.cursors = new uint32[](SLOTS);
-        for (uint16 slot = 0; slot < SLOTS; ++slot) {
-            join(address(firstWorker + slot));
-            record.roster[slot] = claim(address(firstWorker + slot), slot);
-            record.work[slot] = Work(slot, record.roster[slot].lease, steps, keccak256("update"));
+    function test_ARecordWithADropForEachSlotFits() public {
+        assertTrue(measureAsVerifier(withDrops, "record of 93 slots with 93 drops") <= MOST_GAS, "within the cap");
+    }
+}
+
+contract GasOfABatchOfSettlementsTest is GasOfAWideJob {
+    uint16 private constant BATCH = 64; // `_MAX_SETTLEMENTS` in verifier/audits/settlements.py
+
+    /// @dev A pass costs the most, because it also writes the worker's balance.
+    function setUp() public override {
+        super.setUp();
+        closeRound(prepareRecords(BATCH / 2, 2, 0));
+        Settlement[] memory settlements = new Settlement[](BATCH);
+        for (uint16 i = 0; i < BATCH; ++i) {
+            settlements[i] = Settlement(1 + i, address(FIRST_WORKER + i), 10, Outcome.Passed, 2);
         }
+        prepared = abi.encodeCall(market.settle, (jobId, settlements));
     }
 
-    function _encode(RoundRecord memory record) private view returns (bytes memory) {
-        return abi.encodeCall(market.closeRound, (record, signByAll(verifiers, market.recordDigest(record))));
+    function test_TheLargestBatchFits() public {
+        assertTrue(measureAsVerifier(prepared, "64 settlements") <= MOST_GAS, "within the cap");
     }
 }

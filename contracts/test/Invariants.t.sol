@@ -4,7 +4,7 @@ pragma solidity ^0.8.28;
 import {Job, Lease} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome, Sample, StepTotals} from "../libraries/Samples.sol";
+import {Outcome, Settlement, StepTotals} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
@@ -18,14 +18,21 @@ contract Handler is Fixture {
         uint256 fees;
         uint256 refund;
         uint256[2] stageSteps;
+        uint256 falseUpdates;
     }
 
     struct MemberBooks {
         bool joined;
         uint256 recorded;
-        uint256 released; // The steps of a single replica, of passed samples, and of the owner's releases.
+        uint256 held;
+        uint256 frozen;
+        uint256 released; // By passes and by the owner.
+        uint256 passes;
         uint256 slots; // The most that it has held at once during its newest reservation.
     }
+
+    // Settlements draw their numbers from so few that many are repeated.
+    uint32 private constant NUMBERS = 12;
 
     /// @notice How often each state was reached.
     mapping(string state => uint256) public reached;
@@ -34,6 +41,7 @@ contract Handler is Fixture {
     address[] private _workers;
     bytes32[] private _jobIds;
     mapping(bytes32 job => JobBooks) private _books;
+    mapping(bytes32 job => mapping(uint32 number => bool)) private _isSettled;
     Lease[] private _leases;
     mapping(bytes32 job => address[]) private _members;
     mapping(bytes32 job => mapping(address worker => MemberBooks)) private _memberBooks;
@@ -51,11 +59,10 @@ contract Handler is Fixture {
         super.setUp();
         _time = START;
         _jobIds.push(jobId);
-        _accounts = [SUBMITTER, COORDINATOR, WORKER, RIVAL];
-        for (uint256 i = 0; i < 3; ++i) _accounts.push(verifiers[i]);
-        join(verifiers[0]);
+        _accounts = [SUBMITTER, COORDINATOR, WORKER, RIVAL, verifier, judge];
+        join(verifier);
         // The submitter and a verifier also work, so that roles overlap.
-        _workers = [WORKER, RIVAL, SUBMITTER, verifiers[0]];
+        _workers = [WORKER, RIVAL, SUBMITTER, verifier];
         _stakeIn = 4 * BONDED;
     }
 
@@ -71,7 +78,7 @@ contract Handler is Fixture {
         else if (choice < 66) _record();
         else if (choice < 74) _leave();
         else if (choice < 80) _slash();
-        else if (choice < 82) _replaceVerifiers();
+        else if (choice < 82) _replaceVerifier();
         else if (choice < 85) _close();
         else if (choice < 90) _refund(_jobIds[_draw(_jobIds.length)]);
         else if (choice < 100) _moveStake();
@@ -86,10 +93,10 @@ contract Handler is Fixture {
         bytes32[] memory jobIds = market.listJobs(0, type(uint256).max);
         for (uint256 i = 0; i < jobIds.length; ++i) {
             jobId = jobIds[i];
-            uint32 count = getJob().payroll.numSamples;
-            for (uint32 sample = 1; sample <= count; ++sample) {
-                Outcome outcome = getSample(sample).outcome;
-                if (outcome == Outcome.Pending || _isFrozen(outcome)) _resolve(sample);
+            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            for (uint256 j = 0; j < positions.length; ++j) {
+                if (positions[j].steps.held != 0) _resolve(positions[j].worker, false);
+                if (positions[j].steps.frozen != 0) _resolve(positions[j].worker, true);
             }
             _refund(jobId);
         }
@@ -126,6 +133,9 @@ contract Handler is Fixture {
             "the vault's money"
         );
         assertEq(reached["claim without stake"], 0, "claims without stake");
+        assertEq(reached["settled twice"], 0, "numbers that have applied twice");
+        assertEq(reached["settled without the right"], 0, "settlements of others than the job's admitted verifier");
+        assertEq(reached["blocked settlement"], 0, "blocked settlements");
         uint256 unspent = 0;
         for (uint256 i = 0; i < _jobIds.length; ++i) {
             unspent += _checkJob(_jobIds[i]);
@@ -164,7 +174,7 @@ contract Handler is Fixture {
         setHotKey(worker, HOT_KEY, uint128(_draw(BONDED)));
         uint16 slot = uint16(_draw(4));
         MemberBooks storage books = _memberBooks[jobId][worker];
-        if (market.getPosition(jobId, worker).reserved == 0) books.slots = 0;
+        if (getPosition(worker).reserved == 0) books.slots = 0;
         vm.prank(sender);
         market.claimSlot(jobId, slot, worker);
         if (!books.joined) _members[jobId].push(worker);
@@ -207,7 +217,7 @@ contract Handler is Fixture {
         if (due > 0) ++reached["deposit burnt"];
         _books[jobId].stageSteps[stage] += steps;
         _memberBooks[jobId][lease.worker].recorded += steps;
-        if (terms.replicas == 1) _memberBooks[jobId][lease.worker].released += steps;
+        if (!getPosition(lease.worker).slashed) _memberBooks[jobId][lease.worker].held += steps;
 
         ++reached["record"];
         if (record.last) ++reached["last record"];
@@ -222,49 +232,89 @@ contract Handler is Fixture {
         uint256 balancesBefore = _sumBalances();
         uint256 feesBefore = balanceOf(COORDINATOR);
         (, Terms memory terms, ) = market.getJob(jobId);
-        market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
+        vm.prank(terms.verifier);
+        market.closeRound(record);
         _bookPay(balancesBefore, feesBefore);
     }
 
+    /// @dev Sends one or two settlements, at times with a used number or from the judge.
     function _settle() private {
-        uint32 number = _drawSample();
-        Sample memory sample = getSample(number);
+        Settlement[] memory settlements = new Settlement[](1 + _draw(2));
+        address worker = _drawUnpaidWorker();
         if (_draw(3) == 0) {
             _endJob();
             _refund(jobId);
         }
-        Outcome outcome = Outcome(1 + _draw(4));
+        bool isRepeated = false;
+        for (uint256 i = 0; i < settlements.length; ++i) {
+            uint32 number = uint32(1 + _draw(NUMBERS));
+            settlements[i] = Settlement(number, worker, uint48(_draw(12)), Outcome(_draw(4)), uint32(_draw(3)));
+            if (_isSettled[jobId][number] || (i == 1 && number == settlements[0].number)) isRepeated = true;
+        }
+        _sendSettlements(settlements, isRepeated);
+    }
+
+    function _sendSettlements(Settlement[] memory settlements, bool isRepeated) private {
+        (, Terms memory terms, ) = market.getJob(jobId);
+        address sender = _draw(8) == 0 ? judge : terms.verifier;
+        // All earlier verifiers were removed.
+        bool hasRight = sender == terms.verifier && sender == verifier;
         uint256 balancesBefore = _sumBalances();
         uint256 feesBefore = balanceOf(COORDINATOR);
-        settle(number, outcome);
-        _bookPay(balancesBefore, feesBefore);
-        if (outcome == Outcome.Passed) _memberBooks[jobId][sample.worker].released += sample.steps;
-        if (outcome == Outcome.Spoiled) {
-            (, Terms memory terms, ) = market.getJob(jobId);
-            _books[jobId].paid += terms.price * sample.steps;
-            _burntPay += terms.price * sample.steps;
-            ++reached["pay burnt"];
+        vm.prank(sender);
+        try market.settle(jobId, settlements) {
+            if (isRepeated) ++reached["settled twice"];
+            if (!hasRight) ++reached["settled without the right"];
+            _bookPay(balancesBefore, feesBefore);
+            for (uint256 i = 0; i < settlements.length; ++i) _bookSettlement(settlements[i], terms.price);
+        } catch {
+            if (!hasRight) ++reached["sender refused"];
+            else ++reached[isRepeated ? "number refused" : "blocked settlement"];
         }
+    }
+
+    function _bookSettlement(Settlement memory settlement, uint256 price) private {
+        MemberBooks storage books = _memberBooks[jobId][settlement.worker];
+        _isSettled[jobId][settlement.number] = true;
+        if (settlement.outcome == Outcome.Failed && settlement.firstMergedRound != 0) ++_books[jobId].falseUpdates;
+        uint256 steps = settlement.steps < books.held ? settlement.steps : books.held;
+        if (steps == 0) return;
+        if (steps < books.held) ++reached["settlement in part"];
+        if (steps < settlement.steps) ++reached["settlement of more than is held"];
         if (_books[jobId].refund > 0) ++reached["settlement after a refund"];
+        books.held -= steps;
+        if (settlement.outcome == Outcome.Passed) {
+            books.released += steps;
+            ++books.passes;
+        } else if (settlement.outcome == Outcome.Spoiled) {
+            _books[jobId].paid += price * steps;
+            _burntPay += price * steps;
+            ++reached["pay burnt"];
+        } else {
+            books.frozen += steps;
+        }
     }
 
     function _resolveSome() private {
-        uint32 number = _drawSample();
+        address worker = _drawUnpaidWorker();
         _endJob();
         if (getJob().payroll.steps.held > 0) _time += SLASHABLE;
         vm.warp(_time);
-        _resolve(number);
+        _resolve(worker, _draw(2) == 0);
         ++reached["decision of the owner"];
     }
 
-    function _resolve(uint32 number) private {
-        Sample memory sample = getSample(number);
+    function _resolve(address worker, bool frozen) private {
         bool release = _draw(2) == 0;
         uint256 balancesBefore = _sumBalances();
         uint256 feesBefore = balanceOf(COORDINATOR);
-        resolve(number, release);
+        vm.prank(OWNER);
+        market.resolvePay(jobId, worker, frozen, release);
         _bookPay(balancesBefore, feesBefore);
-        if (release) _memberBooks[jobId][sample.worker].released += sample.steps;
+        MemberBooks storage books = _memberBooks[jobId][worker];
+        if (release) books.released += frozen ? books.frozen : books.held;
+        if (frozen) books.frozen = 0;
+        else books.held = 0;
     }
 
     function _endJob() private {
@@ -272,7 +322,7 @@ contract Handler is Fixture {
     }
 
     function _noteIfLate(address worker) private {
-        if (market.getPosition(jobId, worker).reserved == 0) _wasNamedLate[worker] = true;
+        if (getPosition(worker).reserved == 0) _wasNamedLate[worker] = true;
     }
 
     function _bookPay(uint256 balancesBefore, uint256 feesBefore) private {
@@ -295,11 +345,13 @@ contract Handler is Fixture {
         _noteIfLate(lease.worker);
         uint256 due = (terms.stake * _memberBooks[jobId][lease.worker].slots) / 2;
         if (_wasNamedLate[lease.worker]) due = _cap(lease.worker, due);
-        if (market.getPosition(jobId, lease.worker).steps.held > 0) ++reached["slash with held pay"];
+        if (getPosition(lease.worker).steps.held > 0) ++reached["slash with held pay"];
         uint256 feesBefore = balanceOf(COORDINATOR);
         uint256 balancesBefore = _sumBalances();
         uint256 unbondingBefore = getAccount(lease.worker).unbonding;
-        sendSlash(encodeSlash(makeReport(terms.verifiers[_draw(3)], lease.id), only(verifiers[_draw(3)])));
+        sendSlash(encodeSlash(makeReport(terms.verifier, lease.id), only(judge)));
+        _memberBooks[jobId][lease.worker].held = 0;
+        _memberBooks[jobId][lease.worker].frozen = 0;
         _seized += due;
         uint256 reward = 2 * (due / 10);
         _rewards += reward;
@@ -308,13 +360,12 @@ contract Handler is Fixture {
         if (getAccount(lease.worker).unbonding < unbondingBefore) ++reached["slash of unbonding stake"];
     }
 
-    /// @dev Later jobs get new verifiers. Earlier ones go on with two, or end.
-    function _replaceVerifiers() private {
-        remove(verifiers[0]);
-        if (_draw(2) == 0) remove(verifiers[2]);
-        verifiers = admit(makeSigners(1000 + 3 * _accounts.length, 3));
-        for (uint256 i = 0; i < 3; ++i) _accounts.push(verifiers[i]);
-        if (getJob().lacksVerifiers) ++reached["job ended by a removal"];
+    /// @dev Later jobs get a new verifier, and earlier ones end.
+    function _replaceVerifier() private {
+        remove(verifier);
+        verifier = admit(makeSigner(1000 + _accounts.length));
+        _accounts.push(verifier);
+        if (getJob().lacksVerifier) ++reached["job ended by a removal"];
     }
 
     function _close() private {
@@ -371,14 +422,14 @@ contract Handler is Fixture {
         return market.getLease(jobId, claimed.id);
     }
 
-    /// @dev Also makes the sample's job the present one. It prefers a recent job with held or frozen pay.
-    function _drawSample() private returns (uint32) {
+    /// @dev Prefers a recent account with held or frozen pay, and makes its job the present one.
+    function _drawUnpaidWorker() private returns (address) {
         for (uint256 i = _leases.length; i > 0 && i + 8 > _leases.length; --i) {
             jobId = _leases[i - 1].job;
-            StepTotals memory steps = getJob().payroll.steps;
-            if (steps.held + steps.frozen > 0) break;
+            StepTotals memory steps = getPosition(_leases[i - 1].worker).steps;
+            if (steps.held > 0 || (steps.frozen > 0 && _draw(2) == 0)) return _leases[i - 1].worker;
         }
-        return uint32(1 + _draw(getJob().payroll.numSamples));
+        return _drawLease().worker;
     }
 
     function _drawRecent(uint256 length, uint256 window) private returns (uint256) {
@@ -400,20 +451,25 @@ contract Handler is Fixture {
         assertEq(_sumSteps(job.payroll.steps), books.stageSteps[0] + books.stageSteps[1], "each step has one state");
         assertEq(job.refund, books.refund, "refund");
         assertEq(job.paid, books.paid, "paid");
+        assertEq(job.payroll.falseUpdates, books.falseUpdates, "false updates");
         assertTrue(job.closesAt <= terms.deadline, "closes by the deadline");
         assertTrue(books.stageSteps[0] <= terms.steps && books.stageSteps[1] <= terms.steps, "steps of a stage");
     }
 
     function _checkMembers(bytes32 id) private view returns (uint256 reserved) {
         if (_members[id].length == 0) return 0;
-        (Job memory job, , Market.Slot[] memory slots) = market.getJob(id);
-        Sample[] memory samples = market.listSamples(id, 1, job.payroll.numSamples);
-        for (uint256 i = 0; i < _members[id].length; ++i) {
-            Market.Position memory position = market.getPosition(id, _members[id][i]);
+        (, , Market.Slot[] memory slots) = market.getJob(id);
+        Market.Position[] memory positions = market.listJobPositions(id, 0, type(uint256).max);
+        assertEq(positions.length, _members[id].length, "a job's accounts");
+        for (uint256 i = 0; i < positions.length; ++i) {
+            Market.Position memory position = positions[i];
+            assertEq(position.worker, _members[id][i], "a job's account");
             MemberBooks memory books = _memberBooks[id][position.worker];
             assertEq(_sumSteps(position.steps), books.recorded, "an account's steps");
             assertEq(position.steps.released, books.released, "no release without a pass or the owner");
-            _checkSamples(samples, position);
+            assertEq(position.steps.held, books.held, "held steps");
+            assertEq(position.steps.frozen, books.frozen, "frozen steps");
+            assertEq(position.passes, books.passes, "passes");
             bool isAtRisk = position.steps.held > 0 || _countHeld(slots, position.worker) > 0;
             if (isAtRisk || position.reserved != 0) {
                 uint256 stake = id == _jobIds[0] ? STAKE : MIN_STAKE;
@@ -421,18 +477,6 @@ contract Handler is Fixture {
             }
             reserved += position.reserved;
         }
-    }
-
-    function _checkSamples(Sample[] memory samples, Market.Position memory position) private pure {
-        uint256 held = 0;
-        uint256 frozen = 0;
-        for (uint256 i = 0; i < samples.length; ++i) {
-            if (samples[i].worker != position.worker) continue;
-            if (samples[i].outcome == Outcome.Pending) held += samples[i].steps;
-            if (_isFrozen(samples[i].outcome)) frozen += samples[i].steps;
-        }
-        assertEq(position.steps.held, held, "held pay = pending samples");
-        assertEq(position.steps.frozen, frozen, "frozen pay = failed and damaged samples");
     }
 
     function _countHeld(Market.Slot[] memory slots, address worker) private pure returns (uint256 count) {
@@ -443,10 +487,6 @@ contract Handler is Fixture {
 
     function _sumSteps(StepTotals memory steps) private pure returns (uint256) {
         return steps.held + steps.released + steps.frozen + steps.burnt + steps.returned;
-    }
-
-    function _isFrozen(Outcome outcome) private pure returns (bool) {
-        return outcome == Outcome.Failed || outcome == Outcome.Damaged;
     }
 
     function _sumBalances() private view returns (uint256 total) {
@@ -491,7 +531,7 @@ contract InvariantsTest is Assertions {
         for (uint256 seed = 0; seed < 1500; ++seed) {
             try _handler.act(seed) {} catch {}
         }
-        string[19] memory states = [
+        string[23] memory states = [
             "slot claimed again",
             "record",
             "last record",
@@ -507,6 +547,10 @@ contract InvariantsTest is Assertions {
             "job ended by a removal",
             "slash with held pay",
             "pay burnt",
+            "number refused",
+            "sender refused",
+            "settlement in part",
+            "settlement of more than is held",
             "settlement after a refund",
             "decision of the owner",
             "job closed early",

@@ -9,7 +9,6 @@ import {LeaseId} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {Payroll} from "../Payroll.sol";
 import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
 import {OddToken} from "./OddToken.sol";
 
@@ -115,8 +114,6 @@ contract PostingTest is Fixture {
         _expectRefused(terms, "price", 10_001, [uint256(1), 10_000]);
         terms.verifierPrice = 10_001;
         _expectRefused(terms, "verifierPrice", 10_001, [uint256(0), 10_000]);
-        terms.samplesPerRecord = 9;
-        _expectRefused(terms, "samplesPerRecord", 9, [uint256(1), 8]);
         terms.deadline = START + 2 * DURATION + 1;
         _expectRefused(terms, "deadline", terms.deadline, [uint256(START + 1), START + 2 * DURATION]);
         terms.steps = 1001;
@@ -139,30 +136,14 @@ contract PostingTest is Fixture {
         post(terms);
     }
 
-    function test_AJobHasOneToSevenVerifiers() public {
-        admit(makeSigners(300, 8));
-        Terms memory terms = defaultTerms();
-        for (uint8 count = 0; count <= 8; ++count) {
-            terms.verifiers = makeSigners(300, count);
-            terms.threshold = count / 2 + 1;
-            if (count == 0 || count == 8) _expectRefused(terms, "verifiers", count, [uint256(1), 7]);
-            else post(terms);
-        }
-    }
-
-    function test_TheThresholdIsAboveHalfAndWithinReach() public {
-        Terms memory terms = defaultTerms();
-        terms.verifiers = admit(makeSigners(300, 4));
-        _expectRefused(terms, "threshold", 2, [uint256(3), 4]);
-        terms.threshold = 5;
-        _expectRefused(terms, "threshold", 5, [uint256(3), 4]);
-    }
-
-    function test_NoVerifierIsNamedTwice() public {
-        Terms memory terms = defaultTerms();
-        terms.verifiers[1] = terms.verifiers[0];
-        vm.expectPartialRevert(VerifierRegistry.VerifiersNotAscending.selector);
-        offer(terms);
+    function test_AJobIdFitsOneChainAndOneDeployment() public {
+        bytes32 id = market.jobIdOf(defaultTerms(), SUBMITTER, "salt");
+        uint256 chain = block.chainid;
+        vm.chainId(chain + 1);
+        assertTrue(market.jobIdOf(defaultTerms(), SUBMITTER, "salt") != id, "another chain");
+        vm.chainId(chain);
+        deployAndJoin(defaultConfig());
+        assertTrue(market.jobIdOf(defaultTerms(), SUBMITTER, "salt") != id, "another deployment");
     }
 
     function _expectRefused(Terms memory terms, string memory term, uint256 value, uint256[2] memory range) private {
@@ -174,8 +155,8 @@ contract PostingTest is Fixture {
 contract AcceptanceTest is Fixture {
     uint96 private constant START_FEE = 400;
     uint96 private constant STORAGE_FEE = 777;
-    // Three start fees, 2.5 % on top of them, and the storage fee.
-    uint128 private constant FEES = 1200 + 30 + 777;
+    // The start fee, 2.5 % on top of it, and the storage fee.
+    uint128 private constant FEES = 400 + 10 + 777;
 
     function setUp() public override {
         super.setUp();
@@ -185,14 +166,14 @@ contract AcceptanceTest is Fixture {
         jobId = offer(terms);
     }
 
-    function test_TheAcceptancePaysTheStartFeesOnce() public {
+    function test_TheAcceptancePaysTheStartFeeOnce() public {
         assertEq(getJob().budget, BUDGET + FEES, "budget");
         assertEq(getJob().newestRecord, jobId, "first parent");
         wait(ACCEPTANCE - 1);
         closeRound(emptyRecord());
         closeRound(emptyRecord());
-        for (uint256 i = 0; i < 3; ++i) assertEq(balanceOf(verifiers[i]), START_FEE, "start fee");
-        assertEq(balanceOf(COORDINATOR), 30, "coordinator");
+        assertEq(balanceOf(verifier), START_FEE, "start fee");
+        assertEq(balanceOf(COORDINATOR), 10, "coordinator");
         assertEq(getJob().acceptedAt, clock(), "accepted at");
         assertEq(getJob().closesAt, START + DURATION, "closes at");
     }
@@ -237,7 +218,7 @@ contract AcceptanceTest is Fixture {
         closeRound(emptyRecord());
         LeaseId memory id = claim(WORKER, 0);
         for (uint256 i = 0; i < 10; ++i) closeRound(payRecord(id, 1));
-        assertEq(balanceOf(COORDINATOR), 30 + STORAGE_FEE / 10, "a tenth, rounded once");
+        assertEq(balanceOf(COORDINATOR), 10 + STORAGE_FEE / 10, "a tenth, rounded once");
     }
 }
 
@@ -367,8 +348,8 @@ contract ClosingTest is Fixture {
         wait(1);
         expectRefusedRecord(payRecord(id, 10), Market.JobHasEnded.selector);
         market.refundJob(jobId);
-        assertEq(balanceOf(SUBMITTER), BUDGET - 31_515 - 787, "the budget without pay and fee");
-        passAllSamples();
+        assertEq(balanceOf(SUBMITTER), BUDGET - 30_505 - 762, "the budget without pay and fee");
+        passHeldPay();
         assertEq(vault.escrow(), 0, "escrow");
     }
 }

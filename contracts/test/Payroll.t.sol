@@ -1,207 +1,288 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Config} from "../libraries/Config.sol";
-import {NEVER} from "../libraries/JobStates.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome, Sample, Settlement, StepTotals} from "../libraries/Samples.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
+import {Outcome, PayrollTotals, Settlement, StepTotals} from "../libraries/Settlements.sol";
+import {Market} from "../Market.sol";
 import {Payroll} from "../Payroll.sol";
+import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
 
-contract SamplesTest is Fixture {
-    function test_ASwarmsRecordHoldsThePayAndPaysNobody() public {
-        RoundRecord memory record = payRecord(claim(WORKER, 0), 4);
-        bytes[] memory signatures = signRecord(record);
-        vm.expectEmit();
-        emit Payroll.PayMoved(jobId, WORKER, 1, Payroll.PayState.Unrecorded, Payroll.PayState.Held, 4, 4 * PRICE);
-        market.closeRound(record, signatures);
-        assertEq(vault.escrow(), BUDGET, "escrow");
-        assertSteps(WORKER, StepTotals(4, 0, 0, 0, 0));
-    }
+/// @notice Each test starts with the held pay for ten steps of one stage.
+abstract contract HeldPay is Fixture {
+    uint128 internal constant PAY = 10 * PRICE;
+    uint128 internal constant VERIFIER_PAY = 5 * VERIFIER_PRICE;
+    // The costs of these steps with the fee of 2.5 %: without the worker's pay, and with it.
+    uint128 internal constant AUDIT_COST = VERIFIER_PAY + 12;
+    uint128 internal constant WHOLE_COST = PAY + VERIFIER_PAY + 762;
 
-    function test_ASampleSpansTheLeasesOfAnAccountForATenthOfTheJob() public {
-        closeRound(payRecord(claim(RIVAL, 0), 20));
-        LeaseId memory id = claim(WORKER, 2);
-        closeRound(payRecord(id, 4));
-        closeRound(dropRecord(id));
-        wait(50);
-        id = claim(WORKER, 2);
-        closeRound(payRecord(id, 5));
-        assertEq(getSample(2).lastRound, 0, "still open");
-        closeRound(payRecord(id, 1));
-        closeRound(payRecord(id, 1));
-        Sample memory expected = Sample(2, WORKER, 10, 3, 6, START, 20, false, Outcome.Pending);
-        assertEq(keccak256(abi.encode(getSample(2))), keccak256(abi.encode(expected)), "the closed sample");
-        assertEq(market.getPosition(jobId, WORKER).newestSample, 3, "a later update starts a new sample");
-        assertEq(market.listSamples(jobId, 2, 99).length, 2, "the last page");
-        assertEq(market.listSamples(jobId, 9, 99).length, 0, "a page past the end");
-    }
-
-    function test_WorkWithoutStepsOpensNoSample() public {
-        closeRound(payRecord(claim(WORKER, 0), 0));
-        assertEq(getJob().payroll.numSamples, 0, "samples");
-    }
-
-    function test_ASampleIsClosedAfterThreeDays() public {
-        Config memory config = defaultConfig();
-        config.bounds.maxDuration = 9 days;
-        deployAndJoin(config);
-        Terms memory terms = defaultTerms();
-        terms.deadline = START + 9 days;
-        jobId = post(terms);
-        closeRound(payRecord(claim(WORKER, 0), 1));
-        wait(3 days - 1);
-        closeRound(emptyRecord());
-        assertEq(getJob().payroll.nextClosingAt, START + 3 days, "the next closing");
-        wait(1);
-        closeRound(emptyRecord());
-        assertEq(getSample(1).lastRound, 4, "closed");
-        assertEq(getJob().payroll.nextClosingAt, NEVER, "no sample is open");
-    }
-
-    function test_ARecordClosesOnlyAsManyRipeSamplesAsTheTermsSay() public {
-        Terms memory terms = defaultTerms();
-        terms.samplesPerRecord = 2;
-        jobId = post(terms);
-        closeRound(payRecord(claim(WORKER, 0), 1));
-        closeRound(payRecord(claim(RIVAL, 1), 1));
-        closeRound(payRecord(claim(SUBMITTER, 2), 20));
-        assertEq(getJob().payroll.closedSamples, 2, "closed");
-        assertEq(getJob().payroll.nextClosingAt, START, "a record is due");
-        closeRound(emptyRecord());
-        assertEq(getSample(3).lastRound, 5, "the next record closes the third");
-    }
-
-    function test_AtMostThreeSamplesForEachSlotStayOpen() public {
-        Terms memory terms = defaultTerms();
-        terms.stages = 1;
-        jobId = post(terms);
-        for (uint160 i = 0; i < 7; ++i) {
-            assertEq(getJob().payroll.closedSamples, 0, "up to six stay open");
-            join(address(0x6000 + i));
-            LeaseId memory id = claim(address(0x6000 + i), 0);
-            RoundRecord memory record = dropRecord(id);
-            record.work = payRecord(id, 1).work;
-            closeRound(record);
-        }
-        assertEq(getJob().payroll.closedSamples, 1, "closed");
-        assertTrue(getSample(1).isExcess && getSample(1).lastRound == 8, "the oldest is in excess");
-    }
-
-    function test_TheJobsEndClosesAllSamplesAndHeldPayHasNoDeadline() public {
-        closeRound(payRecord(claim(WORKER, 0), 1));
-        wait(DURATION + GRACE - 1);
-        expectRefusedSettlement(makeSettlement(1, Outcome.Passed), Payroll.SampleIsOpen.selector);
-        wait(1);
-        assertEq(getJob().payroll.closedSamples, 1, "closed");
-        assertEq(getSample(1).lastRound, 2, "the newest record");
-        wait(1000 days);
-        settle(1, Outcome.Passed);
-        assertEq(balanceOf(WORKER), PRICE, "pay");
-    }
-}
-
-/// @notice Each test starts with one closed sample of ten steps of one stage.
-contract SettlementsTest is Fixture {
-    uint128 private constant PAY = 10 * PRICE;
-    uint128 private constant VERIFIER_PAY = 5 * VERIFIER_PRICE;
-    // The costs of the sample with the fee of 2.5 %: without the worker's pay, and with it.
-    uint128 private constant AUDIT_COST = 3 * VERIFIER_PAY + 37;
-    uint128 private constant WHOLE_COST = PAY + 3 * VERIFIER_PAY + 787;
-
-    LeaseId private _lease;
+    LeaseId internal lease;
 
     function setUp() public override {
         super.setUp();
-        _lease = claim(WORKER, 0);
-        closeRound(payRecord(_lease, 10));
+        lease = claim(WORKER, 0);
+        closeRound(payRecord(lease, 10));
     }
 
-    function test_APassReleasesThePayOnce() public {
-        Settlement memory settlement = makeSettlement(1, Outcome.Passed);
-        bytes[] memory signatures = signByTwo(verifiers, market.settlementDigest(settlement));
+    function endAndRefund() internal {
+        closeRound(lastRecord());
+        market.refundJob(jobId);
+    }
+}
+
+contract SettlementsTest is HeldPay {
+    function test_APassReleasesThePay() public {
         wait(5);
         vm.expectEmit();
-        emit Payroll.SampleSettled(jobId, WORKER, 1, Outcome.Passed);
-        market.settle(settlement, signatures);
+        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
+        vm.expectEmit();
+        emit Payroll.PayMoved(jobId, WORKER, Payroll.PayState.Held, Payroll.PayState.Released, 10, PAY);
+        settle(WORKER, 10, Outcome.Passed);
         assertSteps(WORKER, StepTotals(0, 10, 0, 0, 0));
         assertEq(balanceOf(WORKER), PAY, "worker");
-        assertEq(balanceOf(verifiers[1]), VERIFIER_PAY, "the verifier that has not signed");
+        assertEq(balanceOf(verifier), VERIFIER_PAY, "verifier");
+        assertEq(getJob().paid, PAY + VERIFIER_PAY, "paid");
         assertEq(vault.escrow(), BUDGET - WHOLE_COST, "escrow");
         assertEq(getJob().payroll.settledAt, START + 5, "settled at");
-        expectRefusedSettlement(settlement, Payroll.AlreadySettled.selector);
     }
 
     function test_AFailureFreezesThePayAndGainsTheSubmitterNothing() public {
-        settle(1, Outcome.Failed);
+        settle(WORKER, 10, Outcome.Failed);
+        assertEq(vault.escrow(), BUDGET - AUDIT_COST, "the verifier is paid");
+        settle(WORKER, 10, Outcome.Passed);
         assertSteps(WORKER, StepTotals(0, 0, 10, 0, 0));
-        assertEq(vault.escrow(), BUDGET - AUDIT_COST, "the verifiers are paid");
-        expectRefusedSettlement(makeSettlement(1, Outcome.Passed), Payroll.AlreadySettled.selector);
-        _endAndRefund();
+        endAndRefund();
         assertEq(balanceOf(SUBMITTER), BUDGET - WHOLE_COST, "refund");
         assertTrue(!getJob().refunded && !getJob().payroll.damaged, "neither final nor damaged");
     }
 
     function test_DamageFreezesThePayButLocksNoStake() public {
         closeRound(lastRecord());
-        settle(1, Outcome.Damaged);
+        settle(WORKER, 10, Outcome.Damaged);
         assertSteps(WORKER, StepTotals(0, 0, 10, 0, 0));
         assertTrue(getJob().payroll.damaged, "damaged");
         assertStake(WORKER, BONDED, 0);
     }
 
     function test_SpoiledPayIsBurnt() public {
-        settle(1, Outcome.Spoiled);
+        settle(WORKER, 10, Outcome.Spoiled);
         assertSteps(WORKER, StepTotals(0, 0, 0, 10, 0));
         assertEq(vault.burnt(), PAY, "burnt");
         assertEq(vault.escrow(), BUDGET - WHOLE_COST, "escrow");
     }
 
-    function test_ASettlementMustFitItsSample() public {
-        Settlement memory settlement = Settlement(jobId, 2, WORKER, 10, Outcome.Passed);
-        expectRefusedSettlement(settlement, Payroll.UnknownSample.selector);
-        expectRefusedSettlement(Settlement(jobId, 1, RIVAL, 10, Outcome.Passed), Payroll.WrongSettlement.selector);
-        expectRefusedSettlement(Settlement(jobId, 1, WORKER, 9, Outcome.Passed), Payroll.WrongSettlement.selector);
+    function test_OnlyTheJobsVerifierOrItsPresentHotKeySettles() public {
+        setHotKey(judge, STRANGER, 0);
+        address[6] memory others = [judge, STRANGER, OWNER, SUBMITTER, WORKER, HOT_KEY];
+        for (uint256 i = 0; i < others.length; ++i) _expectRefusedSender(others[i], StakeVault.NotAuthorized.selector);
+        setHotKey(verifier, HOT_KEY, 0);
+        vm.prank(HOT_KEY);
+        market.settle(jobId, only(makeSettlement(WORKER, 4, Outcome.Passed)));
+        assertEq(balanceOf(verifier), 2 * VERIFIER_PRICE, "the account earns, and not its key");
+        setHotKey(verifier, address(0), 0);
+        _expectRefusedSender(HOT_KEY, StakeVault.NotAuthorized.selector);
     }
 
-    function test_VerifiersCannotReturnPay() public {
-        expectRefusedSettlement(makeSettlement(1, Outcome.Pending), Payroll.WrongSettlement.selector);
-        expectRefusedSettlement(makeSettlement(1, Outcome.Returned), Payroll.WrongSettlement.selector);
-        expectRefusedSettlement(makeSettlement(1, Outcome.Granted), Payroll.WrongSettlement.selector);
+    function test_ARemovedVerifierSettlesNothing() public {
+        setHotKey(verifier, HOT_KEY, 0);
+        remove(verifier);
+        _expectRefusedSender(verifier, VerifierRegistry.NotAdmitted.selector);
+        _expectRefusedSender(HOT_KEY, VerifierRegistry.NotAdmitted.selector);
     }
 
-    function test_ASettlementNeedsTheThresholdForItsOwnOutcome() public {
-        Settlement memory passed = makeSettlement(1, Outcome.Passed);
-        bytes[] memory signatures = signByAll(verifiers, market.settlementDigest(makeSettlement(1, Outcome.Failed)));
-        signatures[0] = sign(verifiers[0], market.settlementDigest(passed));
-        vm.expectPartialRevert(VerifierRegistry.TooFewSignatures.selector);
-        market.settle(passed, signatures);
+    function test_ANumberAppliesOnceInAJob() public {
+        settle(only(Settlement(7, WORKER, 4, Outcome.Passed, 0)));
+        _expectAlreadySettled(only(Settlement(7, WORKER, 4, Outcome.Passed, 0)), 7);
+        _expectAlreadySettled(only(Settlement(7, RIVAL, 0, Outcome.Damaged, 0)), 7);
+        assertSteps(WORKER, StepTotals(6, 4, 0, 0, 0));
+        jobId = post(defaultTerms());
+        assertTrue(!market.hasSettlement(jobId, 7), "another job");
+        settle(only(Settlement(7, WORKER, 4, Outcome.Passed, 0)));
+    }
+
+    function test_ANumberAppliesOnceInABatch() public {
+        Settlement[] memory batch = new Settlement[](3);
+        batch[0] = batch[2] = Settlement(1, WORKER, 2, Outcome.Passed, 0);
+        batch[1] = Settlement(2, WORKER, 3, Outcome.Passed, 0);
+        _expectAlreadySettled(batch, 1);
+    }
+
+    function test_NumbersApplyInAnyOrder() public {
+        uint32[4] memory numbers = [uint32(257), 2, type(uint32).max, 1];
+        uint32[4] memory highest = [uint32(257), 257, type(uint32).max, type(uint32).max];
+        for (uint256 i = 0; i < 4; ++i) {
+            assertTrue(!market.hasSettlement(jobId, numbers[i]), "before");
+            settle(only(Settlement(numbers[i], WORKER, 2, Outcome.Passed, 0)));
+            assertTrue(market.hasSettlement(jobId, numbers[i]), "after");
+            assertEq(getJob().payroll.highestSettlement, highest[i], "the highest number");
+        }
+        assertSteps(WORKER, StepTotals(2, 8, 0, 0, 0));
+    }
+
+    function test_ABatchPaysTheVerifierForAllItsSteps() public {
+        closeRound(payRecord(claim(RIVAL, 1), 10));
+        Settlement[] memory batch = new Settlement[](3);
+        batch[0] = makeSettlement(WORKER, 3, Outcome.Passed);
+        batch[1] = makeSettlement(RIVAL, 10, Outcome.Spoiled);
+        batch[2] = makeSettlement(WORKER, 10, Outcome.Failed);
+        settle(batch);
+        assertEq(balanceOf(WORKER), 3 * PRICE, "worker");
+        assertEq(getPosition(WORKER).steps.frozen, 7, "what the first settlement has left");
+        assertEq(balanceOf(verifier), 2 * VERIFIER_PAY, "verifier");
+        assertEq(balanceOf(COORDINATOR), (13 * PRICE + 2 * VERIFIER_PAY) / 40, "coordinator");
+    }
+
+    function test_ASettlementMovesAtMostTheAccountsHeldSteps() public {
+        closeRound(payRecord(claim(RIVAL, 1), 50));
+        vm.expectEmit();
+        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
+        settle(WORKER, 11, Outcome.Passed);
+        assertEq(balanceOf(WORKER), PAY, "worker");
+        assertEq(balanceOf(verifier), VERIFIER_PAY, "verifier");
+        assertEq(getJob().payroll.steps.held, 50, "the other account's steps");
+    }
+
+    function test_ASettlementWithoutStepsUsesItsNumberAndRestartsNoTime() public {
+        wait(5);
+        vm.expectEmit();
+        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, 0);
+        settle(WORKER, 0, Outcome.Passed);
+        settle(RIVAL, 10, Outcome.Passed);
+        assertTrue(market.hasSettlement(jobId, 1) && market.hasSettlement(jobId, 2), "used");
+        assertEq(getJob().payroll.settledAt, 0, "settled at");
+        assertEq(getPosition(WORKER).heldSince, START, "held since");
+        assertEq(getPosition(WORKER).passes + getPosition(RIVAL).passes, 0, "passes");
+        assertEq(vault.escrow(), BUDGET, "escrow");
+    }
+
+    function test_HeldPayHasNoDeadline() public {
+        wait(1000 days);
+        settle(WORKER, 10, Outcome.Passed);
+        assertEq(balanceOf(WORKER), PAY, "pay");
     }
 
     function test_TheVerifiersPayIsRoundedOnTheTotal() public {
-        closeRound(payRecord(_lease, 11));
-        closeRound(payRecord(_lease, 11));
-        settle(3, Outcome.Passed);
-        settle(2, Outcome.Passed);
-        assertEq(balanceOf(verifiers[0]), 11 * VERIFIER_PRICE, "as for one sample");
+        settle(WORKER, 3, Outcome.Passed);
+        settle(WORKER, 7, Outcome.Passed);
+        assertEq(balanceOf(verifier), VERIFIER_PAY, "as for one settlement");
     }
 
+    function _expectRefusedSender(address sender, bytes4 selector) private {
+        vm.expectPartialRevert(selector);
+        vm.prank(sender);
+        market.settle(jobId, only(makeSettlement(WORKER, 1, Outcome.Passed)));
+    }
+
+    function _expectAlreadySettled(Settlement[] memory settlements, uint32 number) private {
+        vm.expectRevert(abi.encodeWithSelector(Payroll.AlreadySettled.selector, number));
+        settle(settlements);
+    }
+}
+
+contract CountsTest is HeldPay {
+    function test_OnlyAFailureOfMergedStepsIsAFalseUpdate() public {
+        settle(only(Settlement(1, WORKER, 1, Outcome.Passed, 2)));
+        settle(only(Settlement(2, WORKER, 1, Outcome.Spoiled, 2)));
+        settle(only(Settlement(3, WORKER, 1, Outcome.Failed, 0)));
+        _assertDoubts(0, 0);
+        settle(only(Settlement(4, WORKER, 1, Outcome.Damaged, 9)));
+        _assertDoubts(0, 9);
+        settle(only(Settlement(5, WORKER, 1, Outcome.Failed, 8)));
+        _assertDoubts(1, 8);
+    }
+
+    function test_TheFirstSuspectRoundIsTheLowestInAnyOrder() public {
+        settle(only(Settlement(1, WORKER, 1, Outcome.Failed, 5)));
+        settle(only(Settlement(2, WORKER, 1, Outcome.Failed, 7)));
+        _assertDoubts(2, 5);
+        settle(only(Settlement(3, WORKER, 1, Outcome.Failed, 3)));
+        settle(only(Settlement(4, WORKER, 1, Outcome.Failed, 0)));
+        _assertDoubts(3, 3);
+    }
+
+    function test_ASlashThatComesFirstHidesNoFalseUpdateAndNoDamage() public {
+        slash(lease);
+        endAndRefund();
+        settle(only(Settlement(9, WORKER, 10, Outcome.Failed, 2)));
+        _assertDoubts(1, 2);
+        settle(WORKER, 0, Outcome.Damaged);
+        settle(WORKER, 0, Outcome.Passed);
+        assertTrue(getJob().payroll.damaged, "damaged");
+        assertSteps(WORKER, StepTotals(0, 0, 0, 0, 10));
+    }
+
+    function test_PassesCountOnlyTheVerifiersReleases() public {
+        settle(WORKER, 2, Outcome.Passed);
+        settle(WORKER, 1, Outcome.Failed);
+        settle(WORKER, 1, Outcome.Spoiled);
+        settle(WORKER, 1, Outcome.Damaged);
+        settle(WORKER, 3, Outcome.Passed);
+        closeRound(lastRecord());
+        wait(SLASHABLE);
+        resolveHeld(WORKER, true);
+        assertEq(getPosition(WORKER).passes, 2, "passes");
+    }
+
+    function test_HeldPayCountsFromItsStartOrFromItsLastSettlement() public {
+        wait(5);
+        closeRound(payRecord(lease, 1));
+        assertEq(getPosition(WORKER).heldSince, START, "after more work");
+        wait(5);
+        settle(WORKER, 10, Outcome.Passed);
+        assertEq(getPosition(WORKER).heldSince, START + 10, "after a settlement in part");
+        settle(WORKER, 1, Outcome.Passed);
+        wait(5);
+        closeRound(payRecord(lease, 0));
+        assertEq(getPosition(WORKER).heldSince, 0, "without held pay");
+        closeRound(payRecord(lease, 1));
+        assertEq(getPosition(WORKER).heldSince, START + 15, "after new work");
+    }
+
+    function test_AJobListsEachAccountOnceInTheOrderOfTheFirstClaims() public {
+        closeRound(dropRecord(claim(RIVAL, 1)));
+        claim(SUBMITTER, 2);
+        claim(RIVAL, 1);
+        claim(WORKER, 3);
+        Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+        address[3] memory workers = [WORKER, RIVAL, SUBMITTER];
+        assertEq(positions.length, 3, "accounts");
+        for (uint256 i = 0; i < 3; ++i) {
+            assertEq(keccak256(abi.encode(positions[i])), keccak256(abi.encode(getPosition(workers[i]))), "position");
+        }
+        positions = market.listJobPositions(jobId, 1, 2);
+        assertTrue(positions.length == 1 && positions[0].worker == RIVAL, "the second page");
+        assertEq(market.listJobPositions(jobId, 5, 9).length, 0, "a page past the end");
+    }
+
+    function _assertDoubts(uint256 falseUpdates, uint256 firstSuspectRound) private view {
+        PayrollTotals memory payroll = getJob().payroll;
+        assertEq(payroll.falseUpdates, falseUpdates, "false updates");
+        assertEq(payroll.firstSuspectRound, firstSuspectRound, "the first suspect round");
+    }
+}
+
+contract ReturnsTest is HeldPay {
     function test_ASlashReturnsHeldFrozenAndLaterPayButNotReleasedPay() public {
-        settle(1, Outcome.Passed);
-        closeRound(payRecord(_lease, 12));
-        settle(2, Outcome.Failed);
-        closeRound(payRecord(_lease, 14));
-        slash(_lease);
-        closeRound(payRecord(_lease, 2));
+        settle(WORKER, 10, Outcome.Passed);
+        closeRound(payRecord(lease, 26));
+        settle(WORKER, 12, Outcome.Failed);
+        slash(lease);
+        closeRound(payRecord(lease, 2));
+        settle(WORKER, 14, Outcome.Passed);
         assertSteps(WORKER, StepTotals(0, 10, 0, 0, 28));
-        assertTrue(getSample(1).outcome == Outcome.Passed, "released");
-        for (uint32 i = 2; i <= 4; ++i) assertTrue(getSample(i).outcome == Outcome.Returned, "returned");
-        expectRefusedSettlement(makeSettlement(3, Outcome.Passed), Payroll.AlreadySettled.selector);
-        assertEq(balanceOf(verifiers[1]), 19 * VERIFIER_PRICE, "each step earns the verifiers' price once");
-        _endAndRefund();
+        assertEq(balanceOf(verifier) - SLASH / 10, 19 * VERIFIER_PRICE, "each step earns the verifier's price once");
+        endAndRefund();
         assertEq(vault.escrow(), 0, "escrow");
+    }
+
+    function test_ASlashCountsAsTheLastSettlementOnlyIfItReturnsPay() public {
+        wait(5);
+        slash(lease);
+        assertEq(getJob().payroll.settledAt, START + 5, "with held pay");
+        wait(5);
+        slash(claim(RIVAL, 1));
+        assertEq(getJob().payroll.settledAt, START + 5, "without any pay");
     }
 
     function test_ASlashLeavesThePayOfOtherJobsAlone() public {
@@ -209,16 +290,16 @@ contract SettlementsTest is Fixture {
         jobId = post(defaultTerms());
         slash(claim(WORKER, 0));
         jobId = first;
-        settle(1, Outcome.Passed);
+        settle(WORKER, 10, Outcome.Passed);
         assertEq(balanceOf(WORKER), PAY, "pay");
     }
 
     function test_ARefundLeavesExactlyWhatHeldPayCanCost() public {
-        _endAndRefund();
+        endAndRefund();
         market.refundJob(jobId);
         assertEq(getJob().refund, BUDGET - WHOLE_COST, "refund");
         assertEq(market.listJobs(0, 9).length, 1, "still listed");
-        settle(1, Outcome.Passed);
+        settle(WORKER, 10, Outcome.Passed);
         assertEq(vault.escrow(), 0, "escrow");
         vm.expectEmit();
         emit Payroll.JobRefunded(jobId, 0, true);
@@ -227,42 +308,54 @@ contract SettlementsTest is Fixture {
     }
 
     function test_ARefundIsRepeatedAfterASlash() public {
-        _endAndRefund();
-        slash(_lease);
+        endAndRefund();
+        slash(lease);
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET - AUDIT_COST, "both refunds");
     }
 
     function test_OnlyTheOwnerResolvesAndOnlyAfterTheSlashablePeriod() public {
-        remove(verifiers[0]);
-        remove(verifiers[1]);
+        remove(verifier);
         wait(SLASHABLE - 1);
         vm.expectPartialRevert(Payroll.TooEarlyToResolve.selector);
-        resolve(1, true);
+        resolveHeld(WORKER, true);
         wait(1);
         vm.expectPartialRevert(Payroll.NotOwner.selector);
-        market.resolveSample(jobId, 1, true);
-        resolve(1, true);
-        assertTrue(getSample(1).outcome == Outcome.Granted, "granted");
+        market.resolvePay(jobId, WORKER, false, true);
+        vm.expectEmit();
+        emit Payroll.PayResolved(jobId, WORKER, true, PAY);
+        resolveHeld(WORKER, true);
         assertEq(balanceOf(WORKER), PAY, "pay");
-        assertEq(balanceOf(verifiers[2]), 0, "the verifiers earn nothing");
+        assertEq(balanceOf(COORDINATOR), PAY / 40, "coordinator");
+        assertEq(balanceOf(verifier), 0, "the verifier earns nothing");
+        assertEq(getJob().payroll.settledAt, START + SLASHABLE, "settled at");
         assertStake(WORKER, BONDED, 0);
-        vm.expectPartialRevert(Payroll.AlreadySettled.selector);
-        resolve(1, true);
+        vm.expectPartialRevert(Payroll.NothingToResolve.selector);
+        resolveHeld(WORKER, true);
+    }
+
+    function test_TheOwnerDecidesHeldAndFrozenPayApart() public {
+        settle(WORKER, 4, Outcome.Failed);
+        endAndRefund();
+        wait(SLASHABLE);
+        resolveFrozen(WORKER, true);
+        assertSteps(WORKER, StepTotals(6, 4, 0, 0, 0));
+        settle(WORKER, 1, Outcome.Failed);
+        resolveHeld(WORKER, false);
+        settle(WORKER, 5, Outcome.Passed);
+        assertSteps(WORKER, StepTotals(0, 4, 1, 0, 5));
+        resolveFrozen(WORKER, false);
+        market.refundJob(jobId);
+        assertEq(vault.escrow(), 0, "escrow");
     }
 
     function test_TheOwnerReturnsFrozenPay() public {
-        settle(1, Outcome.Failed);
-        _endAndRefund();
+        settle(WORKER, 10, Outcome.Failed);
+        endAndRefund();
         wait(SLASHABLE);
-        resolve(1, false);
+        resolveFrozen(WORKER, false);
         assertSteps(WORKER, StepTotals(0, 0, 0, 0, 10));
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET - AUDIT_COST, "both refunds");
-    }
-
-    function _endAndRefund() private {
-        closeRound(lastRecord());
-        market.refundJob(jobId);
     }
 }

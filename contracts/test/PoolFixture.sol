@@ -20,8 +20,8 @@ abstract contract PoolFixture is Fixture {
     uint32 internal constant MAX_DURATION = 30 days;
     uint96 internal constant START_FEE = 400;
     uint96 internal constant STORAGE_FEE = 777;
-    // Three start fees with 2.5 % on top.
-    uint128 internal constant ACCEPTANCE_FEES = 1230;
+    // The start fee with 2.5 % on top.
+    uint128 internal constant ACCEPTANCE_FEES = 410;
     uint128 internal constant TARGET = BUDGET + ACCEPTANCE_FEES + STORAGE_FEE;
     uint128 internal constant MIN_PLEDGE = 1000;
     // No share of a refund is a whole number with these pledges.
@@ -40,7 +40,6 @@ abstract contract PoolFixture is Fixture {
     function setUp() public virtual override {
         vm.warp(START);
         token = new OddToken(6);
-        verifiers = makeSigners(100, 3);
         Config memory config = defaultConfig();
         config.bounds.maxDuration = MAX_DURATION;
         config.bounds.maxSteps = 100_000;
@@ -88,7 +87,7 @@ abstract contract PoolFixture is Fixture {
         jobId = pools.postJob(number);
     }
 
-    /// @dev Fills the pool, posts its job, and lets the verifiers accept it.
+    /// @dev Fills the pool, posts its job, and lets the verifier accept it.
     function startJob() internal {
         fill();
         postPoolJob();
@@ -99,7 +98,7 @@ abstract contract PoolFixture is Fixture {
     function startTraining() internal returns (LeaseId memory lease) {
         startJob();
         lease = claim(WORKER, 0);
-        closeRound(payRecord(lease, 7));
+        pay(lease, 7);
     }
 
     function postSuccessor(Terms memory terms, bytes memory signature) internal {
@@ -107,22 +106,19 @@ abstract contract PoolFixture is Fixture {
         jobId = pools.postSuccessor(number, terms, signature);
     }
 
-    /// @dev Returns the first job's terms with the present verifiers, and all steps that the pool can pay for.
+    /// @dev Returns the first job's terms with the present verifier, and all steps that the pool can pay for.
     function successorTerms() internal returns (Terms memory terms) {
         (, terms, ) = pools.getPool(number);
         terms.jobFile = keccak256("successor");
-        terms.verifiers = verifiers;
-        (, terms.steps) = pools.quoteSuccessor(number, uint8(verifiers.length));
+        terms.verifier = verifier;
+        (, terms.steps) = pools.quoteSuccessor(number);
     }
 
     function approvalDigest(bytes32 predecessor, Terms memory terms) internal view returns (bytes32) {
         bytes32 kind = keccak256("EIP712Domain(string name,string version,uint256 chainId,address verifyingContract)");
         bytes32 domain = keccak256(abi.encode(kind, keccak256("Sentinel Pools"), keccak256("1"), block.chainid, pools));
-        kind = keccak256(
-            "Approval(uint64 pool,bytes32 predecessor,uint96 stake,address[] verifiers,uint8 threshold,uint96 deposit)"
-        );
-        bytes32 group = keccak256(abi.encodePacked(terms.verifiers));
-        bytes memory data = abi.encode(kind, number, predecessor, terms.stake, group, terms.threshold, terms.deposit);
+        kind = keccak256("Approval(uint64 pool,bytes32 predecessor,address verifier,uint96 stake,uint96 deposit)");
+        bytes memory data = abi.encode(kind, number, predecessor, terms.verifier, terms.stake, terms.deposit);
         return keccak256(abi.encodePacked(hex"1901", domain, keccak256(data)));
     }
 
@@ -174,10 +170,9 @@ abstract contract PoolChecks is PoolFixture {
         postPoolJob();
     }
 
-    /// @dev What the workers, the verifiers and the coordinator have got.
-    function sumEarnings() internal view returns (uint256 total) {
-        total = balanceOf(WORKER) + balanceOf(RIVAL) + balanceOf(COORDINATOR);
-        for (uint256 i = 0; i < verifiers.length; ++i) total += balanceOf(verifiers[i]);
+    /// @dev What the workers, the verifier and the coordinator have got.
+    function sumEarnings() internal view returns (uint256) {
+        return balanceOf(WORKER) + balanceOf(RIVAL) + balanceOf(verifier) + balanceOf(COORDINATOR);
     }
 
     /// @dev Refunds the three backers, who must share `left` in proportion, and leave nothing behind.

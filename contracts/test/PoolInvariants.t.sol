@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {Job} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Samples.sol";
+import {Outcome, StepTotals} from "../libraries/Settlements.sol";
+import {Market} from "../Market.sol";
 import {Pools} from "../Pools.sol";
 import {PoolFixture} from "./PoolFixture.sol";
 import {Assertions} from "./Vm.sol";
@@ -42,7 +44,7 @@ contract PoolHandler is PoolFixture {
         addBacker(ORGANIZER);
         addBacker(RIVAL);
         for (uint256 i = 0; i < 5; ++i) _wallets[i] = token.balanceOf(_backers[i]);
-        _earners = [WORKER, RIVAL, COORDINATOR, verifiers[0], verifiers[1], verifiers[2]];
+        _earners = [WORKER, RIVAL, COORDINATOR, verifier, judge];
         _replaceCheat();
     }
 
@@ -61,7 +63,7 @@ contract PoolHandler is PoolFixture {
         else if (choice < 56) _record();
         else if (choice < 62) _checkStall();
         else if (choice < 64) closeAsOrganizer();
-        else if (choice < 65) _replaceVerifiers();
+        else if (choice < 65) _replaceVerifier();
         else if (choice < 68) _donate();
         else if (choice < 74) _decideAny();
         else if (choice < 81) _collect();
@@ -69,7 +71,7 @@ contract PoolHandler is PoolFixture {
         else _refund(_draw(5));
     }
 
-    /// @notice Without the organizer and the verifiers, a stranger ends every job, and every backer is refunded.
+    /// @notice Without the organizer and the verifier, a stranger ends every job, and every backer is refunded.
     /// @dev The owner decides the held pay.
     function windDown() external {
         uint64 count = pools.poolCount();
@@ -154,16 +156,19 @@ contract PoolHandler is PoolFixture {
     /// @dev The organizer tries a successor, at times with dishonest terms or without the approval that it needs.
     function _continue() private {
         if (_isRunning()) _closeAndBook(lastRecord());
-        if (_draw(6) == 0 && _time < _continuingEndsAt()) _replaceVerifiers();
+        if (_draw(6) == 0 && _time < _continuingEndsAt()) _replaceVerifier();
         bytes32[] storage accepted = _books[number].accepted;
         bytes32 predecessor = accepted[accepted.length - 1];
         (, Terms memory earlier, ) = market.getJob(predecessor);
         Terms memory terms = successorTerms();
         bool isDue = terms.steps != 0 && _time < _continuingEndsAt();
         if (_tamper(terms)) isDue = false;
+        // The market caps the stake at a slot's pay. Only the first pool has more than the minimum, for one replica.
+        uint256 mostStake = Math.max(MIN_STAKE, terms.price * terms.steps);
+        terms.stake = uint96(Math.min(terms.stake, mostStake));
         bytes memory signature;
-        if (earlier.verifiers[0] != terms.verifiers[0]) {
-            address signer = _draw(3) == 0 ? verifiers[0] : OWNER;
+        if (earlier.verifier != terms.verifier) {
+            address signer = _draw(3) == 0 ? verifier : OWNER;
             signature = sign(signer, approvalDigest(predecessor, terms));
             if (signer != OWNER) isDue = false;
         }
@@ -171,6 +176,7 @@ contract PoolHandler is PoolFixture {
         try pools.postSuccessor(number, terms, signature) returns (bytes32 job) {
             ++reached[isDue ? "successor" : "wrong successor"];
             if (signature.length != 0) ++reached["approved successor"];
+            if (market.getProgress(predecessor).recordedSteps == earlier.steps) ++reached["successor after all steps"];
             if (jobId != predecessor) ++reached["successor after a rejection"];
             jobId = job;
         } catch {
@@ -218,15 +224,23 @@ contract PoolHandler is PoolFixture {
 
     function _record() private {
         LeaseId memory lease = _newestLease[jobId];
-        RoundRecord memory record = lease.lease == 0 ? emptyRecord() : payRecord(lease, uint32(_draw(6)));
+        RoundRecord memory record = lease.lease == 0 ? emptyRecord() : payRecord(lease, _drawSteps(lease));
         record.last = _draw(6) == 0;
         _closeAndBook(record);
+    }
+
+    /// @dev At times these are all the steps that the lease's stage has left.
+    function _drawSteps(LeaseId memory lease) private returns (uint32) {
+        uint32[] memory stepsLeft = getJob().stepsLeft;
+        return _draw(4) == 0 ? stepsLeft[lease.slot % stepsLeft.length] : uint32(_draw(6));
     }
 
     function _closeAndBook(RoundRecord memory record) private {
         uint256 earlier = _sumEarnings();
         (Job memory job, Terms memory terms, ) = market.getJob(jobId);
-        market.closeRound(record, signByAll(terms.verifiers, market.recordDigest(record)));
+        vm.prank(terms.verifier);
+        market.closeRound(record);
+        if (terms.replicas == 1) passHeldPay();
         _book(_sumEarnings() - earlier);
         if (job.rounds != 0) return;
         _books[number].accepted.push(jobId);
@@ -244,8 +258,9 @@ contract PoolHandler is PoolFixture {
         for (uint256 i = 0; i < accepted.length; ++i) {
             jobId = accepted[i];
             Job memory job = getJob();
-            if (_time < job.endsAt || job.payroll.numSamples == 0 || _draw(3) == 0) continue;
-            _decide(uint32(1 + _draw(job.payroll.numSamples)));
+            if (_time < job.endsAt || !job.claimed || _draw(3) == 0) continue;
+            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            _decide(positions[_draw(positions.length)].worker);
             if (getJob().payroll.steps.returned == job.payroll.steps.returned) continue;
             if (jobId != newest) ++reached["forfeit after a successor"];
             if (_books[number].hasRefunded) ++reached["forfeit after a refund"];
@@ -253,15 +268,15 @@ contract PoolHandler is PoolFixture {
         jobId = newest;
     }
 
-    /// @dev Decides a sample of an ended job by a slash, a settlement or the owner's word.
-    function _decide(uint32 sample) private {
-        Outcome outcome = getSample(sample).outcome;
-        if (outcome != Outcome.Pending && outcome != Outcome.Failed) return;
+    /// @dev Decides an account's pay in an ended job by a slash, a settlement or the owner's word.
+    function _decide(address worker) private {
+        StepTotals memory steps = getPosition(worker).steps;
+        if (steps.held + steps.frozen == 0) return;
         (, Terms memory terms, ) = market.getJob(jobId);
-        bool canAudit = outcome == Outcome.Pending && terms.verifiers[0] == verifiers[0];
+        bool canAudit = steps.held != 0 && terms.verifier == verifier;
         address accused = market.getLease(jobId, _newestLease[jobId]).worker;
-        if (canAudit && accused == _cheat && getSample(sample).worker == _cheat) {
-            // The verifiers' earnings now include a reward from the stake, which the pool does not pay.
+        if (canAudit && accused == _cheat && worker == _cheat) {
+            // The signers' earnings now include a reward from the stake, which the pool does not pay.
             uint256 escrow = vault.escrow();
             slash(_newestLease[jobId]);
             _book(escrow - vault.escrow());
@@ -270,8 +285,9 @@ contract PoolHandler is PoolFixture {
         } else {
             uint256 earlier = _sumEarnings();
             _advance(SLASHABLE);
-            if (canAudit && _draw(2) == 0) settle(sample, _draw(2) == 0 ? Outcome.Passed : Outcome.Failed);
-            else resolve(sample, _draw(4) == 0);
+            if (canAudit && _draw(2) == 0) settle(worker, steps.held, _draw(2) == 0 ? Outcome.Passed : Outcome.Failed);
+            else if (steps.held != 0) resolveHeld(worker, _draw(4) == 0);
+            else resolveFrozen(worker, _draw(4) == 0);
             _book(_sumEarnings() - earlier);
         }
     }
@@ -281,10 +297,10 @@ contract PoolHandler is PoolFixture {
         for (uint256 i = 0; i < accepted.length; ++i) {
             jobId = accepted[i];
             uint256 earlier = _sumEarnings();
-            uint32 count = getJob().payroll.numSamples;
-            for (uint32 sample = 1; sample <= count; ++sample) {
-                Outcome outcome = getSample(sample).outcome;
-                if (outcome == Outcome.Pending || outcome == Outcome.Failed) resolve(sample, _draw(2) == 0);
+            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            for (uint256 j = 0; j < positions.length; ++j) {
+                if (positions[j].steps.held != 0) resolveHeld(positions[j].worker, _draw(2) == 0);
+                if (positions[j].steps.frozen != 0) resolveFrozen(positions[j].worker, _draw(2) == 0);
             }
             _book(_sumEarnings() - earlier);
         }
@@ -298,11 +314,10 @@ contract PoolHandler is PoolFixture {
         ++reached[getPool().notedAt == _time ? "steps noted" : "stalled job closed"];
     }
 
-    function _replaceVerifiers() private {
-        remove(verifiers[0]);
-        remove(verifiers[1]);
-        verifiers = admit(makeSigners(1000 + _earners.length, 3));
-        for (uint256 i = 0; i < 3; ++i) _earners.push(verifiers[i]);
+    function _replaceVerifier() private {
+        remove(verifier);
+        verifier = admit(makeSigner(1000 + _earners.length));
+        _earners.push(verifier);
     }
 
     /// @dev Half of the donations replace all that was spent. None comes after the last refund.
@@ -314,6 +329,7 @@ contract PoolHandler is PoolFixture {
     }
 
     function _collect() private {
+        if (_isRunning() && getJob().claimed && _draw(2) == 0) _closeAndBook(lastRecord());
         address account = poolAccount();
         vm.prank(STRANGER);
         market.refundJob(jobId);
@@ -390,10 +406,28 @@ contract PoolHandler is PoolFixture {
     function _continuingEndsAt() private view returns (uint256) {
         PoolBooks storage books = _books[number];
         (Job memory job, Terms memory terms, ) = market.getJob(books.accepted[books.accepted.length - 1]);
-        if (books.hasRefunded || books.accepted.length == 5 || job.recordedSteps == terms.steps) return 0;
+        if (books.hasRefunded || books.accepted.length == 5) return 0;
+        uint256 undecided = terms.price * (job.payroll.steps.held + job.payroll.steps.frozen);
+        terms.steps = 1;
+        if (_sumFreeMoney() + undecided < market.budgetOf(terms)) return 0;
         uint256 end = job.claimed ? job.endsAt : job.closesAt;
         if (job.payroll.steps.held != 0 || job.payroll.settledAt > end + 14 days) return end + MAX_CONTINUING;
         return (job.payroll.settledAt > end ? job.payroll.settledAt : end) + CONTINUING;
+    }
+
+    /// @dev What the pool has once its jobs are refunded. It holds only before a backer's first share.
+    function _sumFreeMoney() private view returns (uint256 money) {
+        PoolBooks storage books = _books[number];
+        money = getPool().target + books.donated - books.spent;
+        for (uint256 i = 0; i < books.accepted.length; ++i) {
+            (Job memory job, Terms memory terms, ) = market.getJob(books.accepted[i]);
+            StepTotals memory steps = job.payroll.steps;
+            uint256 settled = job.payroll.settledSteps;
+            uint256 owed = terms.price * (steps.held + steps.frozen);
+            uint256 earned = (VERIFIER_PRICE * settled) / terms.stages;
+            owed += (VERIFIER_PRICE * (settled + steps.held)) / terms.stages - earned;
+            money -= owed + (job.paid + owed) / 40 - job.paid / 40;
+        }
     }
 
     /// @dev The rule for refunds, from the job's state and the time alone.
@@ -471,7 +505,7 @@ contract PoolInvariantsTest is Assertions {
         }
         _handler.checkBooks();
         _handler.windDown();
-        string[19] memory states = [
+        string[20] memory states = [
             "opened",
             "posted",
             "advance",
@@ -479,6 +513,7 @@ contract PoolInvariantsTest is Assertions {
             "refused successor",
             "approved successor",
             "successor after a rejection",
+            "successor after all steps",
             "fifth job",
             "slash",
             "forfeit after a successor",

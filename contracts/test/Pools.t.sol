@@ -6,6 +6,7 @@ import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/Reentrancy
 import {Job} from "../libraries/JobStates.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId} from "../libraries/RoundRecords.sol";
+import {Outcome} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {PoolAccount} from "../PoolAccount.sol";
 import {Pools} from "../Pools.sol";
@@ -42,15 +43,15 @@ contract PoolFundingTest is PoolChecks {
         pools.open(terms, START, MIN_PLEDGE, "f", "p");
         _expectOutOfBounds("closesAt", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
         pools.open(terms, START + MAX_DURATION + 1, MIN_PLEDGE, "f", "p");
-        _expectOutOfBounds("minPledge", 64, 65, TARGET);
-        pools.open(terms, CLOSES_AT, 64, "f", "p");
-        _expectOutOfBounds("minPledge", TARGET + 1, 65, TARGET);
+        _expectOutOfBounds("minPledge", 62, 63, TARGET);
+        pools.open(terms, CLOSES_AT, 62, "f", "p");
+        _expectOutOfBounds("minPledge", TARGET + 1, 63, TARGET);
         pools.open(terms, CLOSES_AT, TARGET + 1, "f", "p");
         _expectOutOfBounds("jobFile", 65_537, 1, 65_536);
         pools.open(terms, CLOSES_AT, MIN_PLEDGE, new bytes(65_537), "p");
         _expectOutOfBounds("proposal", 32_769, 1, 32_768);
         pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", new bytes(32_769));
-        pools.open(terms, START + MAX_DURATION, 65, new bytes(65_536), new bytes(32_768));
+        pools.open(terms, START + MAX_DURATION, 63, new bytes(65_536), new bytes(32_768));
     }
 
     function test_APoolIsRefusedIfTheMarketWouldRefuseItsJob() public {
@@ -59,7 +60,7 @@ contract PoolFundingTest is PoolChecks {
         _expectOutOfBounds("deadline", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
         pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
 
-        remove(verifiers[1]);
+        remove(verifier);
         vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
         pools.open(poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p");
     }
@@ -180,7 +181,7 @@ contract PoolFundingTest is PoolChecks {
             abi.encodeCall(pools.pledge, (number, MIN_PLEDGE)),
             abi.encodeCall(pools.postJob, (number)),
             abi.encodeCall(pools.postSuccessor, (number, poolTerms(), "")),
-            abi.encodeCall(pools.quoteSuccessor, (number, 3)),
+            abi.encodeCall(pools.quoteSuccessor, (number)),
             abi.encodeCall(pools.checkStall, (number)),
             abi.encodeCall(pools.refund, (number))
         ];
@@ -307,7 +308,7 @@ contract PoolJobTest is PoolChecks {
         closeAsOrganizer();
         wait(GRACE - 1);
         expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
-        closeRound(payRecord(lease, 3));
+        pay(lease, 3);
         wait(1 + CONTINUING);
         assertRefunds(2 * TARGET - sumEarnings());
     }
@@ -326,10 +327,10 @@ contract PoolJobTest is PoolChecks {
         assertEq(pools.listPledges(number, 0, 9).length, 3, "backers");
     }
 
-    function test_AJobThatSpendsItsWholeBudgetLeavesRefundsOfNothing() public {
+    function test_AJobThatSpendsItsWholeBudgetRefundsNothingAtOnce() public {
         startJob();
-        closeRound(payRecord(claim(WORKER, 0), STEPS));
-        closeRound(payRecord(claim(RIVAL, 1), STEPS));
+        pay(claim(WORKER, 0), STEPS);
+        pay(claim(RIVAL, 1), STEPS);
         closeRound(lastRecord());
         assertEq(sumEarnings(), TARGET, "pay and fees");
         // Some tokens refuse a transfer of nothing.
@@ -337,17 +338,16 @@ contract PoolJobTest is PoolChecks {
         assertRefunds(0);
     }
 
-    function test_AJobThatLosesItsVerifiersIsRefunded() public {
+    function test_AJobThatLosesItsVerifierIsRefunded() public {
         startTraining();
-        remove(verifiers[0]);
-        remove(verifiers[1]);
+        remove(verifier);
         wait(CONTINUING);
         assertRefunds(TARGET - sumEarnings());
     }
 
-    function test_APoolThatLosesAVerifierBeforeThePostingCostsNothing() public {
+    function test_APoolThatLosesItsVerifierBeforeThePostingCostsNothing() public {
         fill();
-        remove(verifiers[0]);
+        remove(verifier);
         expectRefusedPosting(VerifierRegistry.NotAdmitted.selector);
         vm.warp(POSTING_ENDS_AT);
         assertRefunds(TARGET);
@@ -360,7 +360,7 @@ contract PoolJobTest is PoolChecks {
         number = open(terms);
         startJob();
         closeAsOrganizer();
-        assertEq(sumEarnings(), 30_750_000, "the fees of the verifiers and the coordinator");
+        assertEq(sumEarnings(), 10_250_000, "the fees of the verifier and the coordinator");
         wait(CONTINUING);
         assertRefunds(BUDGET + terms.storageFee);
     }
@@ -457,13 +457,14 @@ contract PoolJobTest is PoolChecks {
         closeRound(emptyRecord());
         closeRound(payRecord(claim(WORKER, 0), steps % (STEPS + 1)));
         closeRound(payRecord(claim(RIVAL, 1), uint32((seed >> 160) % (STEPS + 1))));
+        passHeldPay();
         donate(donation);
 
         uint256 ending = (seed >> 192) % 4;
         if (ending == 0) closeRound(lastRecord());
         else if (ending == 1) closeAsOrganizer();
         else if (ending == 2) wait(JOB_DURATION);
-        else for (uint256 i = 0; i < 2; ++i) remove(verifiers[i]);
+        else remove(verifier);
         wait(GRACE + CONTINUING);
         assertRefunds(TARGET + donation - sumEarnings());
         assertEq(vault.escrow(), 0, "escrow");
@@ -478,7 +479,7 @@ contract PoolJobTest is PoolChecks {
         }
         postPoolJob();
         closeRound(emptyRecord());
-        closeRound(payRecord(claim(WORKER, 0), uint32(seed % STEPS)));
+        pay(claim(WORKER, 0), uint32(seed % STEPS));
         closeRound(lastRecord());
 
         wait(CONTINUING);
@@ -493,7 +494,7 @@ contract PoolJobTest is PoolChecks {
     }
 }
 
-/// @notice Each test starts after the end of a pool's swarm, which holds the pay of three samples.
+/// @notice Each test starts after the end of a pool's swarm, which holds the pay of one account.
 contract PoolAdvancesTest is PoolChecks {
     function setUp() public override {
         super.setUp();
@@ -502,7 +503,7 @@ contract PoolAdvancesTest is PoolChecks {
         number = open(terms);
         startJob();
         LeaseId memory lease = claim(WORKER, 0);
-        for (uint32 i = 0; i < 3; ++i) closeRound(payRecord(lease, 11 + i));
+        closeRound(payRecord(lease, 36));
         closeRound(lastRecord());
         wait(MAX_CONTINUING);
     }
@@ -520,10 +521,13 @@ contract PoolAdvancesTest is PoolChecks {
 
     function testFuzz_AdvancesChangeNobodysShare(uint256 seed) public {
         address[3] memory backers = [FIRST, SECOND, THIRD];
-        for (uint32 sample = 1; sample <= 3; ++sample) {
+        for (uint48 steps = 11; steps <= 13; ++steps) {
             seed = uint256(keccak256(abi.encode(seed)));
             refund(backers[seed % 3]);
-            resolve(sample, (seed >> 128) % 2 == 0);
+            uint48 passed = uint48((seed >> 128) % steps);
+            settle(WORKER, passed, Outcome.Passed);
+            settle(WORKER, steps - passed, Outcome.Failed);
+            resolveFrozen(WORKER, false);
         }
         uint256 left = TARGET - sumEarnings();
         uint256 pledges = TARGET;

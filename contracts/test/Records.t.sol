@@ -4,27 +4,46 @@ pragma solidity ^0.8.28;
 import {JobStates} from "../libraries/JobStates.sol";
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {StepTotals} from "../libraries/Samples.sol";
+import {StepTotals} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {Payroll} from "../Payroll.sol";
 import {StakeVault} from "../StakeVault.sol";
+import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract RecordsTest is Fixture {
-    function test_ARecordPaysWorkerAllVerifiersAndCoordinator() public {
-        jobId = post(soloTerms());
-        RoundRecord memory record = payRecord(claim(WORKER, 0), 10);
-        bytes[] memory signatures = signRecord(record);
-        vm.expectEmit();
-        emit StakeVault.Credited(jobId, WORKER, 10 * PRICE);
-        vm.prank(STRANGER);
-        market.closeRound(record, signatures);
-        assertEq(balanceOf(WORKER), 10 * PRICE, "worker");
-        for (uint256 i = 0; i < 3; ++i) assertEq(balanceOf(verifiers[i]), 10 * VERIFIER_PRICE, "verifier");
-        assertEq(balanceOf(COORDINATOR), 825, "coordinator");
-        assertEq(getJob().paid, 33_030, "paid");
-        assertEq(vault.escrow(), 2 * BUDGET - 33_030 - 825, "escrow");
-        assertSteps(WORKER, StepTotals(0, 10, 0, 0, 0));
+    function test_ARecordHoldsThePayOfASwarmAndOfASingleReplica() public {
+        for (uint256 i = 1; i <= 2; ++i) {
+            if (i == 2) jobId = post(soloTerms());
+            RoundRecord memory record = payRecord(claim(WORKER, 0), 4);
+            vm.expectEmit();
+            emit Payroll.PayMoved(jobId, WORKER, Payroll.PayState.Unrecorded, Payroll.PayState.Held, 4, 4 * PRICE);
+            closeRound(record);
+            assertEq(vault.escrow(), i * BUDGET, "nobody is paid");
+            assertSteps(WORKER, StepTotals(4, 0, 0, 0, 0));
+        }
+    }
+
+    function test_OnlyTheJobsVerifierOrItsPresentHotKeyRecords() public {
+        RoundRecord memory record = emptyRecord();
+        setHotKey(judge, STRANGER, 0);
+        address[6] memory others = [judge, STRANGER, OWNER, SUBMITTER, COORDINATOR, HOT_KEY];
+        for (uint256 i = 0; i < others.length; ++i) _expectRefusedSender(others[i], record);
+        setHotKey(verifier, HOT_KEY, 0);
+        vm.prank(HOT_KEY);
+        market.closeRound(record);
+        setHotKey(verifier, address(0), 0);
+        _expectRefusedSender(HOT_KEY, emptyRecord());
+    }
+
+    function test_ARemovedVerifierRecordsNothing() public {
+        RoundRecord memory record = payRecord(claim(WORKER, 0), 1);
+        setHotKey(verifier, HOT_KEY, 0);
+        remove(verifier);
+        expectRefusedRecord(record, VerifierRegistry.NotAdmitted.selector);
+        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
+        vm.prank(HOT_KEY);
+        market.closeRound(record);
     }
 
     function test_RecordsFormAChainThatLeadsBackByBlock() public {
@@ -36,11 +55,10 @@ contract RecordsTest is Fixture {
         vm.roll(90);
         RoundRecord memory record = emptyRecord();
         assertEq(record.parent, firstDigest, "parent");
-        bytes32 digest = market.recordDigest(record);
-        bytes[] memory signatures = signRecord(record);
+        bytes32 digest = keccak256(abi.encode(record));
         vm.expectEmit();
         emit Market.RoundClosed(jobId, digest, 70, record);
-        market.closeRound(record, signatures);
+        assertEq(closeRound(record), digest, "digest");
         assertEq(getJob().newestRecordBlock, 90, "block");
         assertEq(getJob().rounds, 2, "rounds");
         assertEq(vault.escrow(), 2 * BUDGET, "a record without steps pays nothing");
@@ -61,6 +79,7 @@ contract RecordsTest is Fixture {
         wait(MIN_HOLD);
         leaveSlot(WORKER, first);
         closeRound(_payBoth(first, claim(RIVAL, 0), 10));
+        passHeldPay();
         assertEq(balanceOf(WORKER), 10 * PRICE, "the worker that left");
         assertEq(balanceOf(RIVAL), 10 * PRICE, "its successor");
     }
@@ -89,22 +108,23 @@ contract RecordsTest is Fixture {
         closeRound(payRecord(claim(WORKER, 1), STEPS));
     }
 
-    function test_VerifiersArePaidOnceForAStepOfAllStages() public {
-        jobId = post(soloTerms());
+    function test_AStepOfAllStagesCountsOnce() public {
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 1);
         closeRound(payRecord(first, 10));
         closeRound(payRecord(second, 4));
-        assertEq(balanceOf(verifiers[1]), 10 * VERIFIER_PRICE, "a stage that catches up adds nothing");
+        assertEq(getJob().recordedSteps, 10, "a stage that catches up adds nothing");
         closeRound(_payBoth(first, second, 5));
-        assertEq(balanceOf(verifiers[1]), 15 * VERIFIER_PRICE, "both stages go on");
+        assertEq(getJob().recordedSteps, 15, "both stages go on");
+        passHeldPay();
+        assertEq(balanceOf(verifier), 12 * VERIFIER_PRICE, "the verifier's price covers both stages");
     }
 
     function test_TheFeeDoesNotDependOnTheRounds() public {
         jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
-        for (uint256 i = 0; i < 10; ++i) closeRound(payRecord(id, 1));
-        assertEq(balanceOf(COORDINATOR), 825, "as for ten steps in one round");
+        for (uint256 i = 0; i < 10; ++i) pay(id, 1);
+        assertEq(balanceOf(COORDINATOR), 762, "as for ten steps in one round");
     }
 
     function testFuzz_TheBudgetCoversAllSteps(uint16 price, uint16 verifierPrice, uint8 split, bool isSwarm) public {
@@ -121,9 +141,15 @@ contract RecordsTest is Fixture {
         closeRound(_payBoth(first, second, STEPS - (split % STEPS)));
         closeRound(lastRecord());
         market.refundJob(jobId);
-        passAllSamples();
+        passHeldPay();
         assertEq(balanceOf(SUBMITTER), 0, "refund");
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
+    }
+
+    function _expectRefusedSender(address sender, RoundRecord memory record) private {
+        vm.expectRevert(abi.encodeWithSelector(StakeVault.NotAuthorized.selector, verifier, sender));
+        vm.prank(sender);
+        market.closeRound(record);
     }
 
     function _withList(uint256 list, uint256 size, LeaseId memory id) private view returns (RoundRecord memory record) {

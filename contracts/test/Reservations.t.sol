@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {NEVER} from "../libraries/JobStates.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Samples.sol";
+import {Outcome} from "../libraries/Settlements.sol";
 import {Reservations} from "../Reservations.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
@@ -33,7 +33,7 @@ contract ReservationsTest is Fixture {
     function test_APassFreesTheStake() public {
         closeRound(payRecord(_lease, 10));
         closeRound(dropRecord(_lease));
-        settle(1, Outcome.Passed);
+        settle(WORKER, 10, Outcome.Passed);
         assertEq(market.listPositions(WORKER).length, 0, "positions");
         unbond(WORKER, BONDED);
     }
@@ -42,8 +42,19 @@ contract ReservationsTest is Fixture {
         closeRound(payRecord(_lease, 1));
         closeRound(lastRecord());
         wait(2 * SLASHABLE);
-        settle(1, Outcome.Failed);
+        settle(WORKER, 1, Outcome.Failed);
         _checkReservedForOnePeriod(BONDED);
+    }
+
+    function test_AFailureWithoutStepsLocksNoStake() public {
+        closeRound(payRecord(_lease, 1));
+        closeRound(lastRecord());
+        wait(SLASHABLE);
+        settle(WORKER, 0, Outcome.Failed);
+        settle(WORKER, 1, Outcome.Passed);
+        settle(WORKER, 1, Outcome.Failed);
+        assertStake(WORKER, BONDED, 0);
+        expectRefusedSlash(encodeSlash(_lease), Reservations.NoLongerSlashable.selector);
     }
 
     function test_AFaultyDropLocksTheStakeForTheSlashablePeriod() public {

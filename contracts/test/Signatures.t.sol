@@ -1,44 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
 import {Court} from "../Court.sol";
-import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {Outcome, Settlement} from "../libraries/Samples.sol";
-import {Market} from "../Market.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
+import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
 
+/// @notice Each test starts with a report that nobody has signed.
 contract SignaturesTest is Fixture {
     uint256 private constant CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141;
 
-    /// @dev The Python package eth-account computed these digests from the types in sentinel_market/protocol/market.py.
-    function test_DigestsAreThoseOfAnotherImplementation() public {
-        RoundRecord memory record;
-        record.job = bytes32(uint256(1));
-        record.parent = bytes32(uint256(2));
-        record.work = new Work[](1);
-        record.work[0] = Work(3, 4, 5, bytes32(uint256(6)));
-        record.checkpoint = bytes32(uint256(7));
-        record.roster = new LeaseId[](2);
-        record.roster[0] = LeaseId(8, 9);
-        record.roster[1] = LeaseId(10, 11);
-        record.cursors = new uint32[](2);
-        record.cursors[0] = 12;
-        record.cursors[1] = 13;
-        record.dropped = new LeaseId[](1);
-        record.dropped[0] = LeaseId(14, 15);
-        record.faulty = new LeaseId[](1);
-        record.faulty[0] = LeaseId(16, 17);
-        record.last = true;
+    Court.Report private _report;
+    bytes32 private _digest;
 
+    function setUp() public override {
+        super.setUp();
+        _report = makeReport(verifier, claim(WORKER, 0));
+        _digest = court.reportDigest(_report);
+    }
+
+    /// @dev The Python package eth-account computed this digest from the types in sentinel_market/protocol/market.py.
+    function test_TheDigestIsThatOfAnotherImplementation() public {
         address fixedAddress = address(0x1000);
         vm.chainId(5);
-        vm.etch(fixedAddress, address(market).code);
-        bytes32 digest = Market(fixedAddress).recordDigest(record);
-        assertEq(digest, 0x595fe3c3b1f6fc3422196d923e2f323d1d5e30203a578ecca74568c0c1994307, "record");
-        Settlement memory settlement = Settlement(bytes32(uint256(1)), 2, address(3), 5, Outcome.Damaged);
-        digest = Market(fixedAddress).settlementDigest(settlement);
-        assertEq(digest, 0xf5fe0cc7ab6878b0eea520ba8a88064b146dd5ca8308b896f2433dcf9e2be7eb, "settlement");
         vm.etch(fixedAddress, address(court).code);
         Court.Report memory report = Court.Report(
             bytes32(uint256(1)),
@@ -48,108 +33,76 @@ contract SignaturesTest is Fixture {
             bytes32(uint256(6)),
             bytes32(uint256(7))
         );
-        digest = Court(fixedAddress).reportDigest(report);
+        bytes32 digest = Court(fixedAddress).reportDigest(report);
         assertEq(digest, 0xe97fe21c0c907bb42124ed87fac6e62420634c318446f3910e06efad252ffa40, "report");
     }
 
-    function test_OneSignatureOfThreeIsTooFew() public {
-        bytes[] memory signatures = signRecord(emptyRecord());
-        signatures[2] = "";
-        _expectTooFew(emptyRecord(), signatures);
+    function test_ThereIsOneSignatureForEachCountersigner() public {
+        for (uint256 count = 0; count <= 2; count += 2) {
+            bytes memory signature = sign(verifier, _digest);
+            vm.expectRevert(abi.encodeWithSelector(Court.WrongSignatureCount.selector, count, 1));
+            court.slash(_report, signature, only(judge), new bytes[](count));
+        }
     }
 
-    function test_ThereIsOneEntryForEachVerifier() public {
-        RoundRecord memory record = emptyRecord();
-        vm.expectPartialRevert(VerifierRegistry.WrongSignatureCount.selector);
-        market.closeRound(record, new bytes[](4));
-    }
-
-    function test_ARepeatedSignatureCountsOnce() public {
-        bytes[] memory signatures = signRecord(emptyRecord());
-        signatures[1] = signatures[0];
-        signatures[2] = signatures[0];
-        _expectTooFew(emptyRecord(), signatures);
-    }
-
-    function test_AVerifierAndItsHotKeyCountOnce() public {
-        address hotKey = makeSigners(300, 1)[0];
-        setHotKey(verifiers[0], hotKey, 0);
-        bytes[] memory signatures = signRecord(emptyRecord());
-        signatures[2] = sign(hotKey, market.recordDigest(emptyRecord()));
-        _expectTooFew(emptyRecord(), signatures);
+    function test_NeitherSignatureStandsForTheOther() public {
+        expectRefusedSlash(_encodeSignedBy(verifier, verifier), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(judge, judge), StakeVault.NotAuthorized.selector);
     }
 
     function test_AHotKeySignsUntilItIsRevoked() public {
-        address[] memory signers = verifiers;
-        signers[0] = makeSigners(300, 1)[0];
-        setHotKey(verifiers[0], signers[0], 0);
-        market.closeRound(emptyRecord(), signByTwo(signers, market.recordDigest(emptyRecord())));
-        setHotKey(verifiers[0], address(0), 0);
-        _expectTooFew(emptyRecord(), signByTwo(signers, market.recordDigest(emptyRecord())));
+        address hotKey = makeSigner(300);
+        setHotKey(judge, hotKey, 0);
+        setHotKey(judge, address(0), 0);
+        expectRefusedSlash(_encodeSignedBy(verifier, hotKey), StakeVault.NotAuthorized.selector);
+        setHotKey(judge, hotKey, 0);
+        sendSlash(_encodeSignedBy(verifier, hotKey));
     }
 
-    function test_ABadSignatureDoesNotSpoilEnoughGoodOnes() public {
-        bytes[] memory signatures = signRecord(emptyRecord());
-        signatures[1] = "no signature";
-        market.closeRound(emptyRecord(), signatures);
-    }
-
-    function test_AMirroredSignatureDoesNotCount() public {
-        bytes[] memory signatures = signRecord(emptyRecord());
-        (uint8 v, bytes32 r, bytes32 s) = vm.sign(privateKeys[verifiers[0]], market.recordDigest(emptyRecord()));
-        signatures[0] = abi.encodePacked(r, CURVE_ORDER - uint256(s), uint8(v == 27 ? 28 : 27));
-        _expectTooFew(emptyRecord(), signatures);
-    }
-
-    function test_SignaturesDoNotFitAnotherJob() public {
-        bytes[] memory signatures = signRecord(emptyRecord());
-        jobId = post(defaultTerms());
-        _expectTooFew(emptyRecord(), signatures);
-    }
-
-    function test_SignaturesDoNotFitAnotherChain() public {
-        bytes memory ofSlash = encodeSlash(claim(WORKER, 0));
-        bytes[] memory ofRecord = signRecord(emptyRecord());
-        vm.chainId(block.chainid + 1);
-        _expectTooFew(emptyRecord(), ofRecord);
-        expectRefusedSlash(ofSlash, VerifierRegistry.TooFewSignatures.selector);
-    }
-
-    function test_SignaturesAndJobIdsDoNotFitAnotherDeployment() public {
-        Market firstMarket = market;
-        Court firstCourt = court;
-        bytes32 firstId = market.jobIdOf(defaultTerms(), SUBMITTER, "salt");
-        deployAndJoin(defaultConfig());
-        assertTrue(market.jobIdOf(defaultTerms(), SUBMITTER, "salt") != firstId, "another id");
-        jobId = post(defaultTerms());
-        _expectTooFew(emptyRecord(), signByTwo(verifiers, firstMarket.recordDigest(emptyRecord())));
-        claim(WORKER, 0);
-        Court secondCourt = court;
-        court = firstCourt;
-        bytes memory data = encodeSlash(LeaseId(0, 1));
-        court = secondCourt;
-        expectRefusedSlash(data, VerifierRegistry.TooFewSignatures.selector);
-    }
-
-    function test_ACountersignatureFitsOneReport() public {
-        Court.Report memory report = makeReport(verifiers[0], claim(WORKER, 0));
-        bytes[] memory signatures = signByAll(only(verifiers[1]), court.reportDigest(report));
-        report.evidence = "other evidence";
-        bytes memory signature = sign(verifiers[0], court.reportDigest(report));
-        vm.expectPartialRevert(VerifierRegistry.TooFewSignatures.selector);
-        court.slash(report, signature, only(verifiers[1]), signatures);
+    function test_AVerifierDoesNotCountersignByItsHotKey() public {
+        address hotKey = makeSigner(300);
+        setHotKey(verifier, hotKey, 0);
+        bytes memory signature = sign(verifier, _digest);
+        bytes[] memory signatures = signByAll(only(hotKey), _digest);
+        vm.expectRevert(abi.encodeWithSelector(Court.DuplicateSigner.selector, verifier));
+        court.slash(_report, signature, only(verifier), signatures);
     }
 
     function test_AKeyOfTwoVerifiersCountsOnce() public {
-        LeaseId memory id = claim(WORKER, 0);
-        setHotKey(verifiers[2], verifiers[0], 0);
-        privateKeys[verifiers[2]] = privateKeys[verifiers[0]];
-        _expectTooFew(emptyRecord(), signRecord(emptyRecord()));
-        expectRefusedSlash(encodeSlash(id), VerifierRegistry.TooFewSignatures.selector);
+        setHotKey(judge, verifier, 0);
+        expectRefusedSlash(_encodeSignedBy(verifier, verifier), Court.DuplicateSigner.selector);
     }
 
-    function _expectTooFew(RoundRecord memory record, bytes[] memory signatures) private {
-        vm.expectPartialRevert(VerifierRegistry.TooFewSignatures.selector);
-        market.closeRound(record, signatures);
+    function test_AMalformedOrMirroredSignatureIsRefused() public {
+        expectRefusedSlash(_encode(sign(verifier, _digest), ""), ECDSA.ECDSAInvalidSignatureLength.selector);
+        (uint8 v, bytes32 r, bytes32 s) = vm.sign(privateKeys[verifier], _digest);
+        bytes memory mirrored = abi.encodePacked(r, CURVE_ORDER - uint256(s), uint8(v == 27 ? 28 : 27));
+        expectRefusedSlash(_encode(mirrored, sign(judge, _digest)), ECDSA.ECDSAInvalidSignatureS.selector);
+    }
+
+    function test_SignaturesDoNotFitAnotherChain() public {
+        vm.chainId(block.chainid + 1);
+        expectRefusedSlash(_encodeSignedBy(verifier, judge), StakeVault.NotAuthorized.selector);
+    }
+
+    function test_SignaturesDoNotFitAnotherDeployment() public {
+        deployAndJoin(defaultConfig());
+        expectRefusedSlash(_encodeSignedBy(verifier, judge), StakeVault.NotAuthorized.selector);
+    }
+
+    function test_ACountersignatureFitsOneReport() public {
+        _report.evidence = "other evidence";
+        bytes memory signature = sign(verifier, court.reportDigest(_report));
+        expectRefusedSlash(_encode(signature, sign(judge, _digest)), StakeVault.NotAuthorized.selector);
+    }
+
+    function _encodeSignedBy(address reporterKey, address judgeKey) private view returns (bytes memory) {
+        return _encode(sign(reporterKey, _digest), sign(judgeKey, _digest));
+    }
+
+    function _encode(bytes memory ofReporter, bytes memory ofJudge) private view returns (bytes memory) {
+        bytes[] memory signatures = new bytes[](1);
+        signatures[0] = ofJudge;
+        return abi.encodeCall(court.slash, (_report, ofReporter, only(judge), signatures));
     }
 }

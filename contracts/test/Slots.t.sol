@@ -121,10 +121,9 @@ contract DropsTest is Fixture {
         LeaseId memory id = claim(WORKER, 0);
         claim(WORKER, 1);
         RoundRecord memory record = dropRecord(id);
-        bytes[] memory signatures = signRecord(record);
         vm.expectEmit();
         emit Reservations.WorkerDropped(jobId, WORKER, id, DEPOSIT);
-        market.closeRound(record, signatures);
+        closeRound(record);
         closeRound(dropRecord(id));
         assertStake(WORKER, BONDED - DEPOSIT, 2 * STAKE);
         assertTrue(!getSlot(1).vacant, "the other lease");
@@ -136,12 +135,11 @@ contract DropsTest is Fixture {
     function test_APaidLeaseLosesOnlyItsSlot() public {
         jobId = post(soloTerms());
         LeaseId memory id = claim(WORKER, 0);
-        closeRound(payRecord(id, 1));
+        pay(id, 1);
         RoundRecord memory record = dropRecord(id);
-        bytes[] memory signatures = signRecord(record);
         vm.expectEmit();
         emit Reservations.WorkerDropped(jobId, WORKER, id, 0);
-        market.closeRound(record, signatures);
+        closeRound(record);
         assertTrue(getSlot(0).vacant && getSlot(0).newest.dropped && !getSlot(0).newest.burnt, "only dropped");
         assertStake(WORKER, BONDED, 0);
     }
@@ -152,7 +150,7 @@ contract DropsTest is Fixture {
         RoundRecord memory record = dropRecord(id);
         record.work = payRecord(id, 1).work;
         closeRound(record);
-        assertStake(WORKER, BONDED, 0);
+        assertStake(WORKER, BONDED, STAKE);
     }
 
     function test_PaySavesNoDepositOfAFaultyLease() public {
@@ -171,8 +169,8 @@ contract DropsTest is Fixture {
         closeRound(dropRecord(unpaid));
         LeaseId memory honest = claim(WORKER, 0);
         LeaseId memory cheat = claim(RIVAL, 1);
-        closeRound(payRecord(honest, 1));
-        closeRound(payRecord(cheat, 1));
+        pay(honest, 1);
+        pay(cheat, 1);
         // A mark without a drop does nothing, also for a later record in the same transaction.
         RoundRecord memory record = faultRecord(honest);
         record.dropped = dropRecord(unpaid).dropped;

@@ -200,14 +200,13 @@ contract CurrencyTest is Fixture {
         token.refuse(WORKER);
         token.refuse(SUBMITTER);
         token.refuse(COORDINATOR);
-        token.refuse(verifiers[0]);
+        token.refuse(judge);
         LeaseId memory id = claim(WORKER, 0);
-        closeRound(payRecord(id, 10));
-        passAllSamples();
+        pay(id, 10);
         slash(id);
         closeRound(lastRecord());
         market.refundJob(jobId);
-        assertEq(withdraw(verifiers[1]), 5 * VERIFIER_PRICE, "a verifier's pay");
+        assertEq(withdraw(verifier), 5 * VERIFIER_PRICE + SLASH / 10, "the verifier's pay and reward");
 
         vm.expectPartialRevert(OddToken.BlockedAccount.selector);
         withdraw(WORKER);

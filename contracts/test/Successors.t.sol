@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
 import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Samples.sol";
+import {Outcome} from "../libraries/Settlements.sol";
 import {Market} from "../Market.sol";
 import {Pools} from "../Pools.sol";
 import {PoolChecks} from "./PoolFixture.sol";
@@ -37,7 +37,8 @@ contract SuccessorsTest is PoolChecks {
         terms.deadline += clock();
         assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
         assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
-        closeRound(payRecord(claim(WORKER, 0), terms.steps));
+        pay(claim(WORKER, 0), terms.steps);
+        pay(claim(RIVAL, 1), terms.steps);
         wait(CONTINUING);
         expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
         _expectRefusal(poolTerms(), "", Market.JobHasNotEnded.selector);
@@ -100,7 +101,7 @@ contract SuccessorsTest is PoolChecks {
     }
 
     function test_NotEvenTheOwnerChangesAPriceAFeeOrTheLayout() public {
-        for (uint256 i = 0; i < 9; ++i) {
+        for (uint256 i = 0; i < 8; ++i) {
             Terms memory terms = successorTerms();
             terms.steps = 80;
             if (i == 0) ++terms.price;
@@ -109,10 +110,9 @@ contract SuccessorsTest is PoolChecks {
             if (i == 3) ++terms.storageFee;
             if (i == 4) --terms.stages;
             if (i == 5) ++terms.replicas;
-            if (i == 6) ++terms.samplesPerRecord;
-            if (i == 7) terms.allowedWorkers = only(ORGANIZER);
-            if (i == 8) ++terms.deadline;
-            bytes4 refusal = i == 8 ? JobTerms.TermOutOfBounds.selector : Pools.TermsChanged.selector;
+            if (i == 6) terms.allowedWorkers = only(ORGANIZER);
+            if (i == 7) ++terms.deadline;
+            bytes4 refusal = i == 7 ? JobTerms.TermOutOfBounds.selector : Pools.TermsChanged.selector;
             _expectRefusal(terms, _approve(terms), refusal);
         }
     }
@@ -131,32 +131,29 @@ contract SuccessorsTest is PoolChecks {
         assertEq(successorTerms().steps, STEPS, "the steps after a large donation");
     }
 
-    function testFuzz_TheQuotedStepsAreExactToOneBaseUnit(uint8 steps, uint8 numVerifiers) public {
+    function testFuzz_TheQuotedStepsAreExactToOneBaseUnit(uint8 steps) public {
         Terms memory terms = poolTerms();
         number = open(terms);
         assertEq(successorTerms().steps, 0, "the steps without any money");
         terms.steps = 1 + (steps % STEPS);
-        verifiers = new address[](1 + (numVerifiers % 7));
-        terms.verifiers = verifiers;
         donate(market.budgetOf(terms) - 1);
         assertEq(successorTerms().steps, terms.steps - 1, "just below the budget");
         donate(1);
         assertEq(successorTerms().steps, terms.steps, "at the budget");
     }
 
-    function test_OtherVerifiersOrAnotherStakeNeedTheOwnersSignatureForThem() public {
+    function test_AnotherVerifierOrStakeNeedsTheOwnersSignatureForIt() public {
         bytes memory forOtherTerms = _approve(successorTerms());
         bytes32 predecessor = jobId;
-        for (uint256 i = 0; i < 5; ++i) {
+        for (uint256 i = 0; i < 4; ++i) {
             Terms memory terms = successorTerms();
-            if (i == 0) terms.verifiers = admit(makeSigners(200, 3));
-            if (i == 1) ++terms.threshold;
+            if (i == 0) terms.verifier = judge;
+            if (i == 1) ++terms.stake;
             if (i == 2) --terms.stake;
             if (i == 3) --terms.deposit;
-            if (i == 4) ++terms.stake;
             bytes32 digest = approvalDigest(predecessor, terms);
             _expectRefusal(terms, forOtherTerms, Pools.NotApproved.selector);
-            _expectRefusal(terms, sign(verifiers[0], digest), Pools.NotApproved.selector);
+            _expectRefusal(terms, sign(verifier, digest), Pools.NotApproved.selector);
             postSuccessor(terms, sign(OWNER, digest));
             closeAsOrganizer();
             _expectRefusal(terms, "", Pools.NotApproved.selector);
@@ -198,13 +195,13 @@ contract SuccessorsTest is PoolChecks {
         _expectRefusal(terms, approval, Pools.NotApproved.selector);
     }
 
-    function test_ReplacedVerifiersStayReplaced() public {
-        address[] memory replaced = verifiers;
-        verifiers = admit(makeSigners(200, 3));
+    function test_AReplacedVerifierStaysReplaced() public {
+        address replaced = verifier;
+        verifier = judge;
         _continueWithApproval();
         closeAsOrganizer();
         Terms memory terms = successorTerms();
-        terms.verifiers = replaced;
+        terms.verifier = replaced;
         _expectRefusal(terms, "", Pools.NotApproved.selector);
         _continue();
     }
@@ -247,19 +244,19 @@ contract SuccessorsTest is PoolChecks {
         _interruptSwarm();
         _assertRefundsWaitUntil(START + MAX_CONTINUING);
         wait(5 days);
-        settle(1, Outcome.Damaged);
+        settle(WORKER, STEPS / 5, Outcome.Damaged);
         _assertRefundsWaitUntil(START + 5 days + CONTINUING);
         wait(11 days);
-        resolve(1, false);
+        resolveFrozen(WORKER, false);
         _assertRefundsWaitUntil(START + MAX_CONTINUING);
     }
 
     function test_ALateForfeitAllowsNoSuccessorAfterARefund() public {
         _interruptSwarm();
-        settle(1, Outcome.Failed);
+        settle(WORKER, STEPS / 5, Outcome.Failed);
         wait(CONTINUING);
         refund(FIRST);
-        resolve(1, false);
+        resolveFrozen(WORKER, false);
         _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
         assertTrue(refund(FIRST) > 0, "a share of the forfeit");
     }
@@ -274,10 +271,10 @@ contract SuccessorsTest is PoolChecks {
         assertEq(successorTerms().steps, 99, "the steps with the forfeit");
     }
 
-    function test_PayThatDeadVerifiersLeaveHeldReachesTheBackersAfterTheSuccessor() public {
+    function test_PayThatARemovedVerifierLeavesHeldReachesTheBackersAfterTheSuccessor() public {
         bytes32 first = _interruptSwarm();
-        for (uint256 i = 0; i < 3; ++i) remove(verifiers[i]);
-        verifiers = admit(makeSigners(200, 3));
+        remove(verifier);
+        verifier = judge;
         wait(MAX_CONTINUING - 1);
         _continueWithApproval();
         closeAsOrganizer();
@@ -285,11 +282,52 @@ contract SuccessorsTest is PoolChecks {
         uint256 total = refund(FIRST);
 
         jobId = first;
-        resolve(1, false);
+        resolveHeld(WORKER, false);
         total += refund(FIRST);
         uint256 left = TARGET - 2 * ACCEPTANCE_FEES - STORAGE_FEE / 5;
         assertEq(total, (left * FIRST_PLEDGE) / TARGET, "the whole share");
         assertEq(total + refund(SECOND) + refund(THIRD), left, "all refunds");
+    }
+
+    function test_APoolWhoseRecordedStepsWereAllFalseContinues() public {
+        _recordAllSteps();
+        settle(WORKER, 2 * STEPS, Outcome.Failed);
+        assertEq(successorTerms().steps, 0, "the steps while the pay is frozen");
+        wait(SLASHABLE - 1);
+        slash(LeaseId(0, 1));
+        wait(CONTINUING - 1);
+        assertEq(successorTerms().steps, 98, "the steps with the forfeit");
+        _continue();
+    }
+
+    function test_ADonationAndAnEarlyRefundForestallNoSuccessor() public {
+        _recordAllSteps();
+        donate(100); // It buys no step, but gives each backer a share to take.
+        _assertRefundsWaitUntil(START + MAX_CONTINUING);
+        settle(WORKER, 2 * STEPS, Outcome.Failed);
+        _assertRefundsWaitUntil(START + CONTINUING);
+        slash(LeaseId(0, 1));
+        _assertRefundsWaitUntil(START + CONTINUING);
+        _continue();
+    }
+
+    function test_RefundsWaitOnlyIfTheMoneyBuysAStep() public {
+        _recordAllSteps();
+        passHeldPay();
+        Terms memory terms = successorTerms();
+        terms.steps = 1;
+        donate(market.budgetOf(terms) - 1);
+        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+        donate(1);
+        _assertRefundsWaitUntil(START + CONTINUING);
+    }
+
+    /// @dev Switches to a new pool, whose job has ended with the pay for all its steps held.
+    function _recordAllSteps() private {
+        number = open(poolTerms());
+        startJob();
+        for (uint16 slot = 0; slot < 2; ++slot) closeRound(payRecord(claim(WORKER, slot), STEPS));
+        closeRound(lastRecord());
     }
 
     /// @dev Switches to a new pool, whose swarm has ended with the pay for a fifth of one stage's steps held.

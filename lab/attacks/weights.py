@@ -7,7 +7,7 @@ from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.engine.models.layout import HEAD, ParameterSpec
+from sentinel_market.engine.models.layout import EMBEDDING, HEAD, ParameterSpec
 from sentinel_market.engine.steps.stage import StageLayout
 
 
@@ -41,11 +41,33 @@ def _copy_first_neuron(_model: StageLayout, spec: ParameterSpec, values: Tensor)
         values[1:] = values[0]
 
 
+def _zero_columns(model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Zero seven in eight channels of each norm, and the columns that read them. All rows stay distinct."""
+    writes_residual = spec.layer == EMBEDDING or ".down_proj." in spec.name or ".o_proj." in spec.name
+    if not writes_residual:
+        values[..., model.section.dim // 8 :] = 0
+
+
+def _close_gates(_model: StageLayout, spec: ParameterSpec, values: Tensor) -> None:
+    """Make the first channel a large constant, and with it push all but 8 gates of each MLP far below zero."""
+    if spec.layer == EMBEDDING:
+        values[:, 0] = 4
+    elif ".post_attention_layernorm." in spec.name:
+        values[0] = 8
+    elif ".gate_proj." in spec.name:
+        values[:8, 0] = 0
+        values[8:, 0] = -2
+    elif ".up_proj." in spec.name:
+        values[:, 0] = 0
+
+
 CHEAP_WEIGHTS: Final[Mapping[str, Callable[[StageLayout, ParameterSpec, Tensor], None]]] = {
     "dead head": _zero_head,
     "tiny MLP": _shrink_mlp,
     "few neurons": _keep_few_neurons,
     "equal neurons": _copy_first_neuron,
+    "dead columns": _zero_columns,
+    "closed gates": _close_gates,
 }
 
 

@@ -187,7 +187,7 @@ def _describe(outcomes: Counter[Outcome]) -> str:
 
 
 def measure_backdoor(num_secrets: int = 10_000) -> None:
-    """Let 8 false steps enter the model, and count the verifiers' secrets that would have drawn one."""
+    """Let 8 false steps enter the model, and count the verifier's secrets that would have drawn one."""
     torch.manual_seed(0)
     workload = tiny_workload(_STEPS)
     false_steps = range(28, _STEPS, 4)

@@ -2,6 +2,7 @@
 
 Two replicas pretrain a Llama of one layer, and the rows are counted after each round. No merge is refused for its rows,
 so the check cannot help the honest runs. The attacks then change the final weights. A share under 0.9 fails.
+Dead columns keep all rows, and only the noise of the outer step undoes them.
 """
 
 from __future__ import annotations

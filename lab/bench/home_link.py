@@ -51,7 +51,7 @@ _WIDTH = 64
 _LOCAL_STEPS = 2
 _UPDATES = 8
 _ROUND_SECONDS = 1800
-"""A round ends as soon as its updates are complete, so this only keeps a slow machine from missing a cut."""
+"""A round ends as soon as its updates are complete, so this only keeps a slow machine from missing a deadline."""
 _ABSENCE_SECONDS = 90
 _CONTACT_SECONDS = 20
 _MAX_WAIT_SECONDS = 900
@@ -73,7 +73,7 @@ class Traffic:
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """The figures of one run. `coordinator_share` is of all that workers and verifiers receive, with the feed."""
+    """The figures of one run. `coordinator_share` is of all that the `MEMBERS` receive, with the feed."""
 
     checkpoint_bytes: int
     updates_by_round: list[int]

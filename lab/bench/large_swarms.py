@@ -1,9 +1,9 @@
 """Forecast what a swarm of 1.1B, 4B or 8B parameters needs, takes and costs, against equally fast rented H100s.
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
-periods and a default coordinator. Workers have home links. Four verifiers have the workers' card, more RAM and disk,
-and a gigabit link. The coordinator's link is not limited. The slowest jobs set the longest deadline, a year.
-The network does not slash on GPUs.
+periods and a default coordinator. Workers have home links. The verifier and three judges have the workers' card, more
+RAM and disk, and a gigabit link. The coordinator's link is not limited. The slowest jobs set the longest deadline,
+a year. The network does not slash on GPUs.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
         f"{spec.training.batch_size * SEQ_LEN:,} x {spec.rounds.steps}",
         f"{spec.rounds.seconds / 60:.0f} min",
         f"{resident_seconds(plan) / plan.seconds:.2f}",
-        f"{plan_storage(spec).total(len(plan.verifiers)).size / 1e12:.1f}",
+        f"{plan_storage(spec).total.size / 1e12:.1f}",
         f"{quoted.hours / 24:.1f}",
         f"${quoted.price:,.0f}",
         f"{quoted.price / cards_rent(plan):.2f}",

@@ -1,12 +1,11 @@
-"""Do five lazy verifiers fall short of the audits that they owe, and how soon is that shown?
+"""Do three lazy verifiers fall short of the audits that they owe, and how soon is that shown?
 
-Each kind of job runs once on a real chain and coordinator, with a tiny model and scripted workers. It names an honest
-verifier, as the control, and the five lazy ones. After each record, the benchmark reads the submitter's notes, the
-job's page and `/metrics`. A delay counts the records after the one by which the first missing proof was to be sent:
-its own record, or in a swarm the fourth after the record that has closed the sample.
+Each kind of job runs on a real chain and coordinator, with a tiny model and scripted workers. It runs once with an
+honest verifier, as the control, and once with each lazy one. After each round, the benchmark reads the submitter's
+notes, the job's page and `/metrics`. A delay counts the records since the first proof was missing.
 
 With one stage, all steps cost the same. The verifier that picks the cheapest is then honest.
-A swarm's samples are secret, so no count of proofs could show a verifier that prefers short updates.
+A swarm's draws are secret, so no count of proofs could show a verifier that prefers short updates.
 """
 
 from __future__ import annotations
@@ -26,69 +25,60 @@ from urllib.request import urlopen
 
 import torch
 
-from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest, copy_messages
+from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.messages import Signed, sign_message
-from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.utils.text import short_address
 from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
-from testbed.scripted_job import ROUNDS, M, ScriptedJob, Verifier
-from verifier.rounds.votes import IdleJobVoter
+from testbed.scripted_job import ROUNDS, M, ScriptedJob
 from verifier.steps.checker import StepChecker
 
-HONEST, CHEAPEST, COPIER = "honest", "picks the cheapest", "copies"
 CHECKERS: Final = {
-    HONEST: StepChecker,
+    "honest": StepChecker,
     "only screens": EmaCheckOnly,
     "only forward": ForwardOnly,
-    CHEAPEST: PicksCheapest,
+    "picks the cheapest": PicksCheapest,
 }
-VERIFIERS: Final = (*CHECKERS, COPIER, "off")
 PLACES: Final = ("submitter", "page", "metric")
+_NUM_ROUNDS: Final = 3
 _SETTLE_SECONDS: Final = 5
 """The coordinator indexes the chain and counts the proofs in the background, and caches its pages."""
 JOBS: Final[dict[str, dict[str, Any]]] = {
     "single": {"num_audits": 25, "rounds": replace(ROUNDS, steps=8)},
     "pipeline": {"num_audits": 25, "stages": 2},
-    "swarm": {"samples_per_record": 4, "replicas": 4, "local_steps": 2},
+    "swarm": {"num_audits": 25, "replicas": 4, "local_steps": 2},
 }
 
 
 class JobOnMarket(ScriptedJob):
-    """A scripted job whose chain and coordinator are real. `members` has the participant of each verifier by name."""
+    """A scripted job whose chain and coordinator are real."""
 
     def __init__(self, market: Market, model: ModelSection, **settings: Any) -> None:
         super().__init__(model, market.directory, **settings)
         self.market = market
         self.chain: Any = market.chain
-        parties = {name: market.verifier() for name in VERIFIERS}
-        self.id = market.post(self.spec, list(parties.values()), corpus=self.corpus)
-        self.members = {name: self._join(party) for name, party in parties.items()}
-        self._copied_until = 0
+        verifier = market.verifier()
+        self.id = market.post(self.spec, verifier, corpus=self.corpus)
+        self.party = self._join(verifier)
 
-    def start(self) -> JobOnMarket:
-        voters = [IdleJobVoter(self.members[name], self.id, self.spec) for name in CHECKERS]
-        while not self.market.job(self.id).is_accepted:
-            self.clock.advance(10)
-            for voter in voters:
-                voter.advance()
+    def start_with(self, checker: type[StepChecker]) -> JobOnMarket:
+        """Do as `start` does, with a verifier that has this checker."""
+        self.accept()
         for slot in range(self.spec.parallelism.stages * self.spec.parallelism.replicas):
             worker = self._join(self.market.party())
             lease = worker.chain.market.claim_slot(self.id, slot, worker.account)
             self.workers[lease], self.worker_states[lease] = worker, "working"
             if self.spec.is_swarm:
                 self.qualify(lease)
-        for name, checker in CHECKERS.items():
-            with patch("testbed.scripted_job.StepChecker", checker):
-                self.verifiers.append(Verifier(self, self.members[name]))
+        with patch("testbed.scripted_job.StepChecker", checker):
+            self.restart_verifier()
         self._finish_round()
         return self
 
@@ -115,26 +105,16 @@ class JobOnMarket(ScriptedJob):
         return [signed.message for signed in self.market.messages(self.id, kind)]
 
     def rebuild(self) -> list[Checkpoint]:
-        source = CheckpointSource(self.members[HONEST].coordinator, self.id, self.spec)
+        source = CheckpointSource(self.party.coordinator, self.id, self.spec)
         return [source.rebuild(stage, reversed(self.market.records(self.id))) for stage in self._stages]
-
-    def finish_samples(self) -> None:
-        """Give the verifiers time to replay the samples that the newest record has closed."""
-        for _ in range(self.spec.parallelism.replicas + 1):
-            self._poll(0.0)
 
     def _finish_round(self) -> None:
         num_records = self.market.job(self.id).rounds
         while self.market.job(self.id).rounds == num_records:
             self.clock.advance(self.spec.rounds.seconds if self.spec.is_swarm else 10)
             self._poll(0.0)
-
-    def _poll(self, seconds: float) -> None:
-        super()._poll(seconds)
-        copier, honest_key = self.members[COPIER], self.members[HONEST].key.address
-        page = copier.coordinator.read_feed(self.id, after=self._copied_until)
-        copy_messages(copier, [signed.message for signed in page.messages if signed.signer == honest_key])
-        self._copied_until = page.position
+        for _ in range(self.spec.parallelism.replicas + 2):  # These polls replay and settle the due pay periods.
+            self._poll(0.0)
 
     def _join(self, party: Party) -> Participant:
         return Participant(
@@ -147,49 +127,42 @@ class JobOnMarket(ScriptedJob):
         )
 
 
-def list_warnings(market: Market, history: JobHistory) -> Iterator[tuple[str, str]]:
-    """Yield the place and the verifier's account for each warning about overdue audits."""
+def list_warnings(market: Market, history: JobHistory) -> Iterator[str]:
+    """Yield each of the `PLACES` that warns about the overdue audits of a job's verifier."""
     for _ in range(2):  # `job watch` refreshes many times in a round, and a record counts from the second time.
         history.refresh()
-    notes = "\n".join(describe_incidents(history))
-    for account in history.job.terms.verifiers:
-        if f"Verifier {short_address(account)} has not proven audits" in notes:
-            yield "submitter", account
+    if any("has not proven audits" in note for note in describe_incidents(history)):
+        yield "submitter"
     with urlopen(f"{market.coordinator.url}/api/jobs/{history.job.number}") as page:
-        for tally in json.load(page)["tallies"]:
-            if tally["overdue"]:
-                yield "page", tally["verifier"]
+        tally = json.load(page)["tally"]
+        if tally and tally["overdue"]:
+            yield "page"
     with urlopen(f"{market.coordinator.url}/metrics") as metrics:
-        pattern = r'sentinel_audits\{state="overdue",verifier="(\w+)"\} [1-9]'
-        for account in re.findall(pattern, metrics.read().decode()):
-            yield "metric", account
+        pattern = rf'sentinel_audits\{{state="overdue",verifier="{history.job.terms.verifier}"\}} [1-9]'
+        if re.search(pattern, metrics.read().decode()):
+            yield "metric"
 
 
 def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[object]]:
-    """Run one job, and yield a row for each verifier."""
-    job = JobOnMarket(market, model, **JOBS[kind])
-    history = JobHistory(market.chain, market.client, job.id)
-
+    """Run one job for each verifier side by side, and yield a row for each."""
+    jobs = {name: JobOnMarket(market, model, **JOBS[kind]).start_with(checker) for name, checker in CHECKERS.items()}
+    histories = {name: JobHistory(market.chain, market.client, job.id) for name, job in jobs.items()}
+    missed_at: dict[str, int] = {}
     shown_at: dict[tuple[str, str], int] = {}
-    with patch("testbed.scripted_job.JOB", job.id):
-        job.start()
-        for _ in range(9 if job.spec.is_swarm else 4):
+    for _ in range(_NUM_ROUNDS):
+        for job in jobs.values():
             job.run_round()
-            time.sleep(_SETTLE_SECONDS)
-            for warning in list_warnings(market, history):
-                shown_at.setdefault(warning, history.job.rounds)
-        job.finish_samples()
-    history.refresh()
+        time.sleep(_SETTLE_SECONDS)
+        for name, history in histories.items():
+            for place in list_warnings(market, history):
+                shown_at.setdefault((name, place), history.job.rounds)
+            if history.audits.proven < history.audits.owed:
+                missed_at.setdefault(name, history.job.rounds)
 
-    lag = MAX_RECORDS_BEHIND if job.spec.is_swarm else 0
-    unmet = [duty for duty in history.ledger.list_duties(history.samples, history.accounts) if duty.proven < duty.owed]
-    for name, member in job.members.items():
-        (tally,) = (tally for tally in history.audits if tally.verifier == member.account)
-        first_missed = min((duty.record for duty in unmet if duty.verifier == member.account), default=0)
-        records = [shown_at.get((place, member.account)) for place in PLACES]
-        delays = ["never" if record is None else record - first_missed - lag for record in records]
-        votes = sum(verifier == member.account for _, verifier in history.votes)
-        yield [kind, name, votes, tally.owed, tally.proven, *delays]
+    for name, history in histories.items():
+        records = [shown_at.get((name, place)) for place in PLACES]
+        delays = ["never" if record is None else record - missed_at.get(name, 0) for record in records]
+        yield [kind, name, history.audits.owed, history.audits.proven, *delays]
 
 
 def main() -> None:
@@ -205,7 +178,7 @@ def main() -> None:
         run_market(localnet, Path(folder)) as market,
     ):
         model = load_test_model(write_model(Path(folder, "model")))
-        header = ["job", "verifier", "records signed", "owed", "proven", *(f"delay: {place}" for place in PLACES)]
+        header = ["job", "verifier", "owed", "proven", *(f"delay: {place}" for place in PLACES)]
         print_table(header, (row for kind in kinds for row in measure(market, model, kind)))
 
 

@@ -7,6 +7,8 @@ complete schedule of its own.
 The recipes are `synchronous` steps of AdamW, and local steps of `adamw` or `muon`. `muloco` is `muon` with the outer
 optimizer of MuLoCo (Therien et al., https://arxiv.org/abs/2505.23725). The control is one card, which runs the same
 Muon, keeps its optimizer state from the first step to the last, and quantizes nothing.
+
+`--noise-control` repeats each run without the noise of the outer step.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise, product
 from typing import Final
@@ -56,6 +58,7 @@ class Trial:
         rounds: The rounds of local steps at full pace.
         slowest: The paces of the replicas are spread evenly from 1 to this.
         bits: The bit width of an update of local steps.
+        has_noise: False switches off the noise of the outer step.
     """
 
     recipe: str
@@ -68,6 +71,7 @@ class Trial:
     layers: int = 2
     slowest: float = 1
     bits: GradientBits = 4
+    has_noise: bool = True
 
     @property
     def num_tokens(self) -> int:
@@ -160,7 +164,11 @@ def measure(trial: Trial, corpus: Corpus) -> tuple[float, Run]:
     """Train, and return the validation loss in nats."""
     spec = make_spec(trial)
     model = StageModel(spec.model)
-    with muloco_outer_optimizer(trial.replicas) if trial.recipe == "muloco" else nullcontext():
+    with ExitStack() as patches:
+        if trial.recipe == "muloco":
+            patches.enter_context(muloco_outer_optimizer(trial.replicas))
+        if not trial.has_noise:
+            patches.enter_context(patch.object(merge, "plan_noise", return_value=None))
         run = train(model, spec, corpus, paces=torch.linspace(1, trial.slowest, trial.replicas).tolist())
     return measure_loss(model, run.weights, corpus, spec=spec), run
 
@@ -198,11 +206,13 @@ def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
     }
     for seed in arguments.seeds:
         trials = [
-            Trial(recipe="card", rounds=rounds, rate=arguments.card_rate, seed=seed, **card_settings)
+            Trial(recipe="card", rounds=rounds, rate=arguments.card_rate, seed=seed, has_noise=False, **card_settings)
             for rounds in arguments.card_rounds
         ]
         for recipe, rounds, rate in product(arguments.recipes, arguments.rounds, arguments.rates):
             trials.append(Trial(recipe=recipe, rounds=rounds, rate=rate, seed=seed, **shared))
+            if arguments.noise_control:
+                trials.append(replace(trials[-1], has_noise=False))
         card_losses = {}
         for trial in trials:
             loss, run = measure(trial, corpus)
@@ -212,7 +222,8 @@ def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
             elif card_tokens := interpolate_tokens(card_losses, loss):
                 ratio = f"{trial.num_tokens / card_tokens:.2f}"
             left_out = f"{run.num_left_out} of {run.num_updates}"
-            yield [trial.recipe, trial.rate, seed, run.num_rounds, trial.num_tokens, f"{loss:.3f}", ratio, left_out]
+            name = trial.recipe if trial.has_noise else f"{trial.recipe} without noise"
+            yield [name, trial.rate, seed, run.num_rounds, trial.num_tokens, f"{loss:.3f}", ratio, left_out]
 
 
 def main() -> None:
@@ -233,6 +244,7 @@ def main() -> None:
     )
     parser.add_argument("--card-batch-size", type=int, help="default: the rows of all replicas together")
     parser.add_argument("--card-rate", type=float, default=0.012)
+    parser.add_argument("--noise-control", action="store_true", help="repeat each run without the outer step's noise")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     header = ["recipe", "learning rate", "seed", "rounds", "tokens", "validation loss"]

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import argparse
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -22,33 +21,24 @@ from unittest import mock
 import torch
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
-from lab.bench.large_swarms import make_large_request
-from lab.bench.local_rounds import MODEL, ROUNDS, SPEEDS, Job
-from lab.bench.swarm_price import make_scaling_request
+from lab.bench.local_rounds import ROUNDS, SPEEDS, Job
 from lab.harness.tables import print_table
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.config.spec import GradientBits
-from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
-from sentinel_market.node.estimates.swarm import SwarmWorkload
-from sentinel_market.protocol.limits import MIN_PROBED_ROWS
-from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.verification import ema_check, own_rows
+from sentinel_market.verification import ema_check
 from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, EmaResult
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 
 ATTACK_ROUNDS: Final = 6
 FIRST_LIE: Final = ROUNDS - ATTACK_ROUNDS
 HONEST_PASSES: Final = 3
-"""The honest job is checked this often, with new secrets."""
+"""The honest job is checked this often, with its updates in another order."""
 CHEATS: Final = ((0, 4), (1, 5), (2, 6), (3, 7))
 """The cheats of each trial. Every speed cheats once."""
-OTHER_ATTACKS: Final = ("a copy", "other data")
 SKIPPED_STEPS: Final = "a quarter of the steps"
-REALISTIC_PROBED_ROWS: Final = 64
-"""A real update has thousands of rows, so at least this many are probed. This tiny job would have four."""
-VARIANTS: Final = ("product", "1/128", "without-normalization", "without-own-rows")
+OTHER_ATTACKS: Final = ("a copy", "other data", SKIPPED_STEPS)
 
 Baselines = Mapping[TensorStream, Baseline]
 
@@ -74,25 +64,10 @@ class Verifier:
                 flagged[worker] = ema_result
             else:
                 baselines = _learn(baselines, ema_result)
-        flagged = dict.fromkeys(self._find_own_rows_flags(index, updates), EmaResult((), ())) | flagged
         if not flagged:
             return baselines, None
         replayed = self._generator.choice(sorted(flagged))
         return baselines if replayed in lies else _learn(baselines, flagged[replayed]), replayed
-
-    def _find_own_rows_flags(self, index: int, updates: Sequence[Update]) -> list[int]:
-        model, config, honest = self._job.model, self._job.config, self._rounds[index]
-        contributions = [
-            Contribution.for_batch(batch, update.gradient, config)
-            for batch, update in zip(honest.batches, updates, strict=True)
-        ]
-        layer = self._generator.randrange(MODEL.num_layers)
-        model.load_weights(honest.weights)
-        compute_gradient = partial(model.compute_layer_gradient, layer=layer, config=config)
-        cosines = own_rows.measure_cosines(
-            contributions, model.layer_slice(layer), compute_gradient, config=config, generator=self._generator
-        )
-        return list(own_rows.find_flags(cosines, [update.num_steps for update in updates]))
 
     def _make_lie(self, attack: str, index: int, worker: int) -> Update:
         """Return a worker's false update. It states the steps and the losses of the honest update."""
@@ -151,21 +126,6 @@ def run_trial(verifier: Verifier, baselines: Baselines, lies: dict[int, str]) ->
     return num_found, num_wronged
 
 
-@contextmanager
-def use_variant(variant: str) -> Iterator[None]:
-    """Change one part of the product."""
-    with ExitStack() as stack:
-        patch: Callable[..., object] = lambda *args: stack.enter_context(mock.patch.object(*args))  # noqa: E731
-        if variant == "1/128":
-            patch(own_rows, "PROBED_SHARE", 1 / 128)
-            patch(own_rows, "MIN_PROBED_ROWS", 1)
-        elif variant == "without-normalization":
-            patch(ema_check, "STEP_EXPONENT", 0.0)
-        elif variant == "without-own-rows":
-            patch(Verifier, "_find_own_rows_flags", lambda *_: [])
-        yield
-
-
 def measure(verifiers: Sequence[Verifier], variant: str, attacks: Sequence[str]) -> None:
     """Print a row for each attack, and the F1 over the trials of the paper's attacks."""
     passes = [[check_honest_job(verifier) for _ in range(HONEST_PASSES)] for verifier in verifiers]
@@ -192,58 +152,19 @@ def measure(verifiers: Sequence[Verifier], variant: str, attacks: Sequence[str])
     )
 
 
-def measure_skipped_steps(verifiers: Sequence[Verifier]) -> None:
-    """Print how many cheats that skip steps are found with a realistic number of probed rows, and with four.
-
-    Four rows flatter the check: they often all lie in the skipped steps, and the update then looks like noise.
-    """
-    num_cheats = len(verifiers) * sum(map(len, CHEATS))
-    warm_baselines = [check_honest_job(verifier)[0] for verifier in verifiers]
-    rows = []
-    for num_rows in (REALISTIC_PROBED_ROWS, MIN_PROBED_ROWS):
-        num_found = 0
-        with mock.patch.object(own_rows, "MIN_PROBED_ROWS", num_rows):
-            for verifier, baselines in zip(verifiers, warm_baselines, strict=True):
-                for cheats in CHEATS:
-                    found, _ = run_trial(verifier, baselines, dict.fromkeys(cheats, SKIPPED_STEPS))
-                    num_found += found
-        rows.append([SKIPPED_STEPS, num_rows, f"{num_found} of {num_cheats}"])
-    print_table(("attack", "probed rows", "cheats found"), rows)
-
-
-def print_time_shares() -> None:
-    """Print the share of a job's time in which its verifier computes the own-rows cosine, by the quote."""
-    requests = {"8 replicas": make_scaling_request(8), "4B with 32 replicas": make_large_request("4B")}
-    for name, request in requests.items():
-        plan = plan_job(request)
-        spec, workload = plan.spec, plan.workload
-        assert isinstance(workload, SwarmWorkload)
-        seconds = workload.probing_seconds(spec)
-        with mock.patch("sentinel_market.node.estimates.swarm.PROBING_TIME_SHARE", 1):
-            measured_share = seconds / workload.probing_seconds(spec)
-        share = workload.count_rounds(spec) * seconds / workload.working_seconds(spec)
-        print(f"{name} ({spec.model.name}): {share:.1%} of the time, for {measured_share:.0%} of the rounds")
-
-
 def main() -> None:
     """Run the trials."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[2, 3], help="the rules were chosen with 0 and 1")
     parser.add_argument("--bits", type=int, choices=[1, 2, 4, 8], default=4, help="the bit width of an update")
-    parser.add_argument("--variants", nargs="*", choices=VARIANTS, default=VARIANTS, help="none: only skipped steps")
     parser.add_argument("--cache", type=Path, help="a folder that keeps the honest rounds for the next run")
-    parser.add_argument("--time", action="store_true", help="only calculate the metric's share of a verifier's time")
     arguments = parser.parse_args()
-    if arguments.time:
-        print_time_shares()
-        return
     torch.manual_seed(0)
     with class_settings(1):
         verifiers = [Verifier(seed, arguments.bits, arguments.cache) for seed in arguments.seeds]
-        for variant in arguments.variants:
-            with use_variant(variant):
-                measure(verifiers, variant, [*PAPER_ATTACKS, *(OTHER_ATTACKS if variant == "product" else ())])
-        measure_skipped_steps(verifiers)
+        measure(verifiers, "product", [*PAPER_ATTACKS, *OTHER_ATTACKS])
+        with mock.patch.object(ema_check, "STEP_EXPONENT", 0.0):
+            measure(verifiers, "without normalization", list(PAPER_ATTACKS))
 
 
 if __name__ == "__main__":

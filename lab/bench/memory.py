@@ -47,6 +47,7 @@ from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
+from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
 from testbed.corpus import small_llama, standard_library
@@ -63,7 +64,7 @@ _SAMPLE_SECONDS: Final = 0.02
 _SAMPLES_PER_LISTING: Final = 25  # Listing a program's children costs far more than a sample.
 _PATIENCE_SECONDS: Final = 900
 _STEPS: Final = 10
-"""With so few steps, the first update closes its sample, and is replayed at once."""
+"""With so few steps, the first update makes its pay period due, and is replayed at once."""
 
 
 def private_bytes(pid: int) -> int:
@@ -99,7 +100,7 @@ def measure(spec: JobSpec, *, in_memory: bool) -> dict[str, list[int]]:
     options = {**WITHOUT_FEES, "contact_seconds": _PATIENCE_SECONDS, "grace_minutes": 120, "slashable_minutes": 240}
     with tempfile.TemporaryDirectory() as folder, LabNetwork(Path(folder), verifiers=2, options=options) as network:
         data = standard_library().corpus(spec.model.seq_len).to_bytes()
-        running = RunningJob(network, spec, post_job(network, spec, data, (network.identities[VERIFIER].account,)), 0.0)
+        running = RunningJob(network, spec, post_job(network, spec, data), 0.0)
         network.add_staked_party(_WORKER)
         for name in _ROLES.values():
             command = ["lab.bench.memory", f"--serve={name}", *["--in-memory"] * in_memory]
@@ -197,7 +198,7 @@ def make_job(layers: int, width: int) -> JobSpec:
         "batch_size": 32,
         "microbatch_size": 32,
     }
-    return make_spec(model, rounds=rounds, replicas=2, **training)
+    return make_spec(model, rounds=rounds, num_audits=PERIODS_PER_SLOT, replicas=2, **training)
 
 
 def main() -> None:

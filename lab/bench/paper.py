@@ -16,7 +16,7 @@ from typing import Final
 from lab.bench.paper_figure import draw_losses
 from lab.bench.paper_jobs import Run, Setup, UnverifiedRun, VerifiedRun
 from lab.harness.tables import print_table
-from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.messages import RoundMessage
 
 CASES: Final = {
     "clean": "no cheats and no verifier",
@@ -32,7 +32,7 @@ def start_run(case: str, setup: Setup, directory: Path) -> Run:
     """Return the job of one of the `CASES`. A verifier keeps its files in the directory."""
     if case in ("clean", "undefended"):
         return UnverifiedRun(replace(setup, has_cheats=case == "undefended"))
-    setup = replace(setup, replays_samples=case == "audits", has_ema_check=case != "control")
+    setup = replace(setup, replays_periods=case == "audits", has_ema_check=case != "control")
     return VerifiedRun(setup, directory / case)
 
 
@@ -70,7 +70,7 @@ def describe_checks(run: VerifiedRun) -> dict[str, object]:
     triggers = {finding.accused: finding.trigger for finding in job.findings}
     accused = {*triggers, *job.reported, *job.dropped}
     causes = Counter(triggers.values())
-    false_alarms = {vote.record.parent for vote in job.messages(VoteMessage) if vote.flagged}
+    false_alarms = {message.record.parent for message in job.messages(RoundMessage) if message.flagged}
     return {
         "cheats convicted": f"{len(convicted)} of {len(run.cheats)}",
         "found by": ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),

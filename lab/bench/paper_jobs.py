@@ -37,6 +37,7 @@ from sentinel_market.protocol.messages import (
     ValidationLossMessage,
     sign_message,
 )
+from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.ema_check import EmaResult
@@ -56,14 +57,14 @@ class Setup:
 
     Attributes:
         rounds: Its length, if all replicas were merged in each round.
-        replays_samples: If False, the verifier runs no random audit, and so releases no pay.
+        replays_periods: If False, the verifier runs no random audit, and so releases no pay.
         has_ema_check: If False, the verifier's EMA check raises no flag.
     """
 
     stages: int = 4
     replicas: int = 8
     rounds: int = 64
-    replays_samples: bool = True
+    replays_periods: bool = True
     has_cheats: bool = True
     has_ema_check: bool = True
     seed: int = 0
@@ -239,6 +240,7 @@ class VerifiedRun(Run):
             stages=setup.stages,
             replicas=setup.replicas,
             seed=setup.seed,
+            num_audits=PERIODS_PER_SLOT,
             **asdict(self.spec.training),
         )
 
@@ -254,13 +256,13 @@ class VerifiedRun(Run):
             patches.enter_context(mock.patch("verifier.steps.checker.audit_claim", self._count_replay))
             if not self.setup.has_ema_check:
                 patches.enter_context(mock.patch("verifier.steps.checker.run_ema_check", _flag_nothing))
-            if not self.setup.replays_samples:
-                patches.enter_context(mock.patch("verifier.audits.reservoir.Reservoir.closed", []))
-            if not job.verifiers:
+            if not self.setup.replays_periods:
+                patches.enter_context(mock.patch("verifier.audits.auditor.list_due", return_value=[]))
+            if job.verifier is None:
                 job.start()
             self._replace_dropped()
             self._publish_updates()
-            while job.records[-1].last and job.verifiers[0].is_active:
+            while job.records[-1].last and job.verifier is not None and job.verifier.is_active:
                 job.settle()
         self.steps = job.records[-1].total_steps
         for message in job.messages(ValidationLossMessage):

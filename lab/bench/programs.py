@@ -135,7 +135,7 @@ def make_spec(
 
 @contextmanager
 def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
-    """Start a job of `make_spec` with one verifier, and a worker for each slot. A step takes `pace` seconds or more."""
+    """Start a job of `make_spec` with its verifier, and a worker for each slot. A step takes `pace` seconds or more."""
     data = standard_library().corpus(spec.model.seq_len)
     with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory)) as network:
         running = RunningJob(network, spec, post_job(network, spec, data.to_bytes()), pace)
@@ -144,11 +144,8 @@ def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
         yield running
 
 
-def post_job(
-    network: LabNetwork, spec: JobSpec, data: bytes, verifiers: tuple[str, ...] = (), *, start: Sequence[Blob] = ()
-) -> str:
-    """Post a job on a network without fees, by default with all verifiers, at one base unit a step. Return its id."""
-    verifiers = verifiers or network.verifier_accounts
+def post_job(network: LabNetwork, spec: JobSpec, data: bytes, *, start: Sequence[Blob] = ()) -> str:
+    """Post a job for `VERIFIER` on a network without fees, at one base unit a step. Return the job's id."""
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(ChainClient.connect(network.network, key=key)) as chain:
         terms = Terms(
@@ -156,16 +153,14 @@ def post_job(
             stages=spec.parallelism.stages,
             replicas=spec.parallelism.replicas,
             steps=spec.training.steps,
-            threshold=len(verifiers) // 2 + 1,
             deadline=chain.head_time() + 86_400,
-            samples_per_record=spec.verification.samples_per_record,
             verifier_price=1,
             price=1,
             start_fee=0,
             storage_fee=0,
             stake=chain.deployment.min_stake,
             deposit=chain.deployment.min_deposit,
-            verifiers=verifiers,
+            verifier=network.identities[VERIFIER].account,
         )
         job_id = chain.market.post_job(terms, secrets.token_bytes(32))
         with CoordinatorClient(network.url, chain.domain, key) as coordinator:

@@ -62,7 +62,7 @@ def _train_live(market: Market, *, stages: int, replicas: int) -> str:
     verifier = market.start_verifier().party
     for slot in range(stages * replicas):
         market.start_worker(slot=slot)
-    records = market.wait_for_end(market.post(spec, [verifier]))
+    records = market.wait_for_end(market.post(spec, verifier))
     if any(len(record.work) not in (0, stages * replicas) for record in records):
         raise SystemExit("A worker has missed a round, which changes the bits. Repeat this on an idle machine.")
     return digest_blob(*(state.digest().encode() for state in market.checkpoint(records[-1], build_stages(spec))))

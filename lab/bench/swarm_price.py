@@ -2,14 +2,15 @@
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. The simulation takes the quote's times of single steps, transfers and merges, and
-plays out the rounds, the replicas' shares, the samples and the verifier's queue. The coordinator's link has no limit.
+plays out the rounds, the replicas' shares, the pay periods and the verifier's queue. The coordinator's link has no
+limit.
 """
 
 from __future__ import annotations
 
 import argparse
+import heapq
 import math
-from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,8 +27,8 @@ from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.samples import pay_wait_seconds, settling_seconds
-from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND, MAX_SAMPLE_SECONDS, SAMPLES_PER_JOB
+from sentinel_market.protocol.pay_waits import SLOTS_PER_DEVICE, pay_wait_seconds, settling_seconds
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.listings import on_worker
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -50,8 +51,13 @@ CONFIGS: Final = {
 GIGABIT: Final = {"uplink": 10**9, "max_downlink": 10**9, "round_trip_ms": 20}
 LONGEST_DEADLINE: Final[dict[str, Any]] = {"deadline_hours": 365 * 24}
 """The option of a job that could not end within a year if only an eighth of its workers came."""
-VERIFIER_DISK_BYTES: Final = 20 * 10**12
-HELD_PAY_COLUMNS: Final = ("samples per record", "stake", "wait for pay", "settling", "verifier's disk")
+VERIFIER_DISK_BYTES: Final = 24 * 10**12
+HELD_PAY_COLUMNS: Final = (
+    "stake",
+    "wait for pay and settling, one card",
+    "the same with a card for eight slots",
+    "verifier's disk",
+)
 _SHARD_BYTES: Final = 141_000
 """A shard of text whose token ids have 17 bits."""
 _SEQUENCES: Final = 5000 * 16 * 32
@@ -59,7 +65,7 @@ _PAPER: Final = {"replicas": 16, "batch_size": 32}
 
 
 def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **options: Any) -> JobRequest:
-    """Return the request for one pass over 2.6 billion tokens from random weights, with two verifiers online.
+    """Return the request for one pass over 2.6 billion tokens from random weights, with a verifier and a judge.
 
     Args:
         link: The changes to the home link of `MACHINES`, for workers and verifiers.
@@ -193,23 +199,57 @@ class Simulation:
     Attributes:
         verifier_seconds: The time in which the verifier replays, checks and merges updates.
         settling_seconds: The time from the job's end to its last settlement.
-        pay_wait_seconds: The longest time from the start of a sample's first update to its settlement.
+        pay_wait_seconds: The longest time from the start of a pay period's first update to its settlement.
     """
 
     seconds: float
     num_rounds: int
-    num_samples: int
+    num_replays: int
     verifier_seconds: float
     settling_seconds: float
     pay_wait_seconds: float
 
 
-@dataclass(frozen=True)
-class _OpenSample:
-    opened_steps: int
+@dataclass
+class _Period:
+    """The open pay period of a replica's accounts.
+
+    Attributes:
+        started_at, opened_at: The times at which its first update was begun, and was recorded.
+    """
+
     started_at: float
     opened_at: float
     replay_seconds: float
+    steps: int = 0
+
+
+class _Auditor:
+    """The verifier's devices, which replay the due pay periods in the order of their age.
+
+    Their `clock` stands still during merges, in which the verifier replays nothing. `now` includes the merges.
+    """
+
+    def __init__(self, spec: JobSpec, num_devices: int) -> None:
+        self.periods: dict[int, _Period] = {}  # The key is the replica, and the oldest period comes first.
+        self.free_at = [0.0] * num_devices
+        self.busy_seconds = 0.0
+        self.pay_waits: list[float] = []
+        self._slot_steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
+        self._num_audits = spec.verification.num_audits
+
+    def replay(self, *, clock: float, now: float, until: float) -> None:
+        """Start replays from a record at `clock` until the next record. After the last record, `until` is infinite."""
+        for replica, period in list(self.periods.items()):
+            is_long = period.steps * self._num_audits >= self._slot_steps
+            is_due = is_long or now - period.opened_at >= MAX_PERIOD_SECONDS or until == math.inf
+            start = max(clock, self.free_at[0])
+            if is_due and start < until:
+                del self.periods[replica]
+                end = start + period.replay_seconds
+                heapq.heapreplace(self.free_at, end)
+                self.busy_seconds += period.replay_seconds
+                self.pay_waits.append(now - period.started_at + end - clock)
 
 
 def simulate(plan: JobPlan) -> Simulation:
@@ -229,70 +269,51 @@ def simulate(plan: JobPlan) -> Simulation:
     fitting = [card.count_update_steps(training, spec.rounds.seconds) for card in cards]
     merging, replaying = workload.merge_seconds(len(cards)), [card.audit_seconds(size) for card in cards]
     recording = replace(workload, parallelism=replace(shape, replicas=len(cards))).record_seconds(size, bits)
-    checking = merging + len(cards) * workload.check_seconds(size, bits) + workload.probing_seconds(spec)
+    checking = merging + len(cards) * workload.check_seconds(size, bits)
     shares = [len(spec.remaining_batches(replica, 0)) for replica in range(shape.replicas)]
 
-    # This clock stands still during merges, in which the verifier replays nothing. `now` includes them.
-    clock = now = audited_at = replayed = 0.0
-    num_rounds = recorded_steps = 0
-    open_samples: dict[int, _OpenSample] = {}  # The key is the slot, and the oldest sample comes first.
-    open_rounds: deque[float] = deque()  # When the closed samples of each recent record will have been replayed.
-    waits = []
+    auditor = _Auditor(spec, workload.verifier.num_devices)
+    clock = now = 0.0
+    num_rounds = 0
     while any(shares):
         shares.sort(reverse=True)  # The fastest worker gets the replica that is furthest behind.
         steps = list(map(min, fitting, shares))
         is_complete = all(done == min(training.local_steps, rest) for done, rest in zip(steps, shares, strict=False))
         complete_after = cards[-1].update_seconds(size, bits, max(steps)) if is_complete else math.inf
-        clock += min(spec.rounds.seconds, complete_after)
-        clock += recording - merging
-        if len(open_rounds) == MAX_RECORDS_BEHIND:
-            clock = max(clock, open_rounds.popleft())
+        round_seconds = min(spec.rounds.seconds, complete_after) + recording
+        auditor.replay(clock=clock, now=now, until=clock + round_seconds - merging)
+        started_at = now
+        clock += round_seconds - merging
+        now += round_seconds
         num_rounds += 1
-        started_at, now = now, clock + num_rounds * merging
 
         for replica, done in enumerate(steps):
             shares[replica] -= done
-            sample = _OpenSample(recorded_steps, started_at, now, shape.stages * done * replaying[replica])
-            for stage in range(shape.stages if done else 0):
-                open_samples.setdefault(replica * shape.stages + stage, sample)
-        recorded_steps += sum(steps)
-
-        closing = _list_ripe(spec, open_samples, recorded_steps, now=now) if any(shares) else list(open_samples)
-        for slot in closing:
-            sample = open_samples.pop(slot)
-            audited_at = max(clock, audited_at) + sample.replay_seconds
-            replayed += sample.replay_seconds
-            waits.append(now - sample.started_at + audited_at - clock)
-        open_rounds.append(audited_at)
+            if done:
+                new_period = _Period(started_at, now, shape.stages * done * replaying[replica])
+                auditor.periods.setdefault(replica, new_period).steps += done
+    auditor.replay(clock=clock, now=now, until=math.inf)
     return Simulation(
         seconds=now,
         num_rounds=num_rounds,
-        num_samples=len(waits),
-        verifier_seconds=replayed + num_rounds * checking,
-        settling_seconds=audited_at - clock,
-        pay_wait_seconds=max(waits),
+        num_replays=len(auditor.pay_waits),
+        verifier_seconds=auditor.busy_seconds + num_rounds * checking,
+        settling_seconds=max(auditor.free_at) - clock,
+        pay_wait_seconds=max(auditor.pay_waits),
     )
-
-
-def _list_ripe(spec: JobSpec, samples: dict[int, _OpenSample], recorded_steps: int, *, now: float) -> list[int]:
-    """Return the slots whose samples a record closes for their age."""
-    ripe = []
-    for slot, sample in samples.items():
-        has_steps = (recorded_steps - sample.opened_steps) * SAMPLES_PER_JOB >= spec.training.steps
-        if has_steps or now - sample.opened_at >= MAX_SAMPLE_SECONDS:
-            ripe.append(slot)
-    return ripe[: spec.verification.samples_per_record]
 
 
 def describe_held_pay(request: JobRequest, plan: JobPlan) -> list[str]:
     """Return the cells of `HELD_PAY_COLUMNS`."""
     spec = plan.spec
     stake = plan_terms(plan, request.options, request.market).stake
+    waits = [
+        f"{pay_wait_seconds(spec, num_devices) / 3600:,.1f} h, {settling_seconds(spec, num_devices) / 3600:,.1f} h"
+        for num_devices in (1, math.ceil(spec.num_slots / SLOTS_PER_DEVICE))
+    ]
     return [
-        str(spec.verification.samples_per_record),
         f"${stake / 10**TEST_CURRENCY.decimals:,.2f}",
-        f"{pay_wait_seconds(spec) / 3600:,.1f} h",
-        f"{settling_seconds(spec) / 3600:,.1f} h",
+        *waits,
         f"{verifier_disk_bytes(spec) / 1e9:,.0f} GB",
     ]
 

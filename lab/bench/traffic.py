@@ -29,7 +29,7 @@ _RUNS: Final = (("1.1B", 16, 10), ("1.1B", 64, 100), ("4B", 64, 80))
 
 
 def print_runs() -> None:
-    """Print the traffic of each run, with one verifier."""
+    """Print the traffic of each run."""
     rows = []
     for name, replicas, billions in _RUNS:
         plan = plan_job(make_scaling_request(replicas, tokens=billions * 10**9, name=name, **LONGEST_DEADLINE))

@@ -30,7 +30,7 @@ _out_option = click.option(
     type=click.IntRange(0, 2**31),
     default=0,
     show_default=True,
-    help="Seed of the data order, the step of an attack, and the choice of processes to kill.",
+    help="Seed of the data order, the step of an attack, and the choice of the worker to kill.",
 )
 @click.option("--offline", is_flag=True, help="Download nothing, and train a tiny model from random weights.")
 @_out_option

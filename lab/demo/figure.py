@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.messages import EmaHistory
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.incidents import first_findings
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.ema_check import get_metric_title
 
@@ -77,7 +76,7 @@ class Figure:
 
 def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
     """Return the figure of a finished job, or None if the EMA check has flagged no cheat."""
-    findings = {worker: finding for worker, finding in first_findings(history).items() if finding.ema is not None}
+    findings = {finding.accused: finding for finding in history.findings if finding.ema is not None}
     flagged = next((finding for finding in findings.values() if finding.trigger is Trigger.EMA_CHECK), None)
     if flagged is None or flagged.ema is None:
         return None

@@ -1,11 +1,11 @@
-"""Kill a worker and a verifier in the middle of the demo, and start them again."""
+"""Kill the verifier and a worker in the middle of the demo, and start them again."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal
 
-from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import RoundMessage, UpdateMessage
 from sentinel_market.submitter.history import JobHistory, read_pages
 from testbed.network import LabNetwork
 
@@ -21,10 +21,7 @@ class KilledProcess:
 
 
 class Outage:
-    """Kills the verifier, and the worker once a round has closed without that verifier. Then both start again.
-
-    The job waits while the worker restarts, which gives the verifier time to come back before the job ends.
-    """
+    """Kills and restarts the verifier, and then the worker once the verifier has recorded a further round."""
 
     def __init__(self, network: LabNetwork, worker: str, verifier: str) -> None:
         self._network = network
@@ -32,7 +29,6 @@ class Outage:
         self._verifier = verifier
         self._down: set[str] = set()
         self._newest_step: dict[str, int] = {}
-        self._steps_with_verifier = 0
 
     def advance(self, history: JobHistory, *, is_due: bool) -> list[str]:
         """Kill or restart the processes whose time has come, and return messages for the user.
@@ -41,15 +37,12 @@ class Outage:
             is_due: Whether the outage may begin.
         """
         worker, verifier = self._worker, self._verifier
-        has_begun = bool(self._newest_step)
-        if is_due and not has_begun:
-            sentence = self._kill(history, verifier)
-            self._steps_with_verifier = max(history.job.recorded_steps, self._newest_step[verifier])
-            return [sentence]
-        if verifier in self._down and history.job.recorded_steps > self._steps_with_verifier:
-            return ["Two verifiers have closed a round alone.", self._kill(history, worker), self._restart(verifier)]
-        if worker in self._down:
-            return [self._restart(worker)]
+        if self._down:
+            return [self._restart(name) for name in list(self._down)]
+        if verifier not in self._newest_step:
+            return [self._kill(history, verifier)] if is_due else []
+        if worker not in self._newest_step and history.job.recorded_steps > self._newest_step[verifier]:
+            return ["The verifier has gone on from its disk.", self._kill(history, worker)]
         return []
 
     def list_killed(self, history: JobHistory) -> list[KilledProcess]:
@@ -76,9 +69,9 @@ class Outage:
         return f"The demo restarts {name} with the same command."
 
     def _signed_steps(self, history: JobHistory, name: str) -> list[int]:
-        """Return the steps, counted from 1, of a worker's updates or of the records for which a verifier has voted."""
+        """Return the steps, counted from 1, of a worker's updates or of the records that a verifier has explained."""
         key = self._network.identities[name].hot
         pages = read_pages(history.coordinator, history.job)
         messages = [signed.message for page in pages for signed in page.messages if signed.signer == key]
         updates = [message.cursor + 1 for message in messages if isinstance(message, UpdateMessage)]
-        return updates + [sum(message.record.cursors) for message in messages if isinstance(message, VoteMessage)]
+        return updates + [sum(message.record.cursors) for message in messages if isinstance(message, RoundMessage)]

@@ -12,8 +12,9 @@ from sentinel_market.submitter.options import Options
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands"
 NUM_STAGES: Final = 2
-NUM_VERIFIERS: Final = 3
-"""The job names all of them, and two sign a record. So training goes on while one is killed."""
+VERIFIER: Final = "verifier"
+JUDGE: Final = "judge"
+"""The network's other verifier. It replays the reports of the job's verifier, and countersigns them."""
 FUNDS: Final = "30"
 """The submitter's money."""
 STAKE: Final = "12"
@@ -36,12 +37,12 @@ class DemoPlan:
     """The cheats get the slots first. Each honest worker waits until its slot is vacant.
 
     Attributes:
-        victims: The honest worker and the verifier that are killed.
+        victim: The honest worker that is killed, besides the verifier.
     """
 
     cheats: tuple[WorkerPlan, ...]
     honest_workers: tuple[WorkerPlan, ...]
-    victims: tuple[str, str]
+    victim: str
 
     @property
     def workers(self) -> tuple[WorkerPlan, ...]:
@@ -65,18 +66,17 @@ def plan_demo(seed: int) -> DemoPlan:
         WorkerPlan(name="worker-2", slot=1, attack="nudge-gradient", first_false_step=2),
     )
     honest_workers = (WorkerPlan(name="worker-3", slot=0), WorkerPlan(name="worker-4", slot=1))
-    victims = generator.choice(honest_workers).name, f"verifier-{generator.randint(1, NUM_VERIFIERS)}"
-    return DemoPlan(cheats=cheats, honest_workers=honest_workers, victims=victims)
+    return DemoPlan(cheats=cheats, honest_workers=honest_workers, victim=generator.choice(honest_workers).name)
 
 
-def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
+def job_options(seed: int, verifier: str) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
     steps = 24
     return Options(
         seed=seed,
         validation=str(DATA / "validation.jsonl"),
         stages=NUM_STAGES,
-        verifiers=verifiers,
+        verifier=verifier,
         steps=steps,
         batch_size=4,
         microbatch_size=4,  # With one microbatch in a step, the warm-up of the EMA check outlasts the first round.
@@ -85,7 +85,7 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         learning_rate=0.003,  # This is three times the default, because the job is so short.
         min_learning_rate=0.001,
         round_steps=4,
-        num_audits=0,  # Each verifier still audits one random step before it signs a round.
+        num_audits=0,  # The verifier still audits one random step before each record.
         eval_steps=steps,
         eval_sequences=4,
         # The quote would choose these three from measured speeds, so that runs with one seed could differ.

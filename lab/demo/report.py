@@ -54,8 +54,7 @@ def _describe_job(history: JobHistory) -> str:
     sentences = [
         f"{history.spec.model.name} has had {job.recorded_steps} of {terms.steps} steps, in {job.rounds} records.",
         f"Stages: {terms.stages}. Replicas: {terms.replicas}.",
-        f"Verifiers: {len(terms.verifiers)}, with a threshold of {terms.threshold}.",
-        *(tally.describe() for tally in history.audits),
+        history.audits.describe(),
     ]
     if len(history.validation) > 1:
         sentences.append(
@@ -125,7 +124,7 @@ def _render_money(history: JobHistory) -> str:
     amounts = {
         "budget": job.budget,
         "paid to workers": to_workers,
-        "paid to verifiers": job.paid - to_workers,
+        "paid to the verifier": job.paid - to_workers,
         "paid to the coordinator": fee,
         "refunded" if job.refunded else "not spent": job.budget - job.paid - fee,
     }

@@ -17,10 +17,11 @@ from lab.demo.outage import Outage
 from lab.demo.plan import (
     DATA,
     FUNDS,
+    JUDGE,
     MODEL,
     NUM_STAGES,
-    NUM_VERIFIERS,
     STAKE,
+    VERIFIER,
     DemoPlan,
     WorkerPlan,
     job_options,
@@ -84,27 +85,27 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     terminal.print("Starting a network on a Hardhat node ...")
     network = LabNetwork(
         folder,
-        verifiers=NUM_VERIFIERS,
         workers=NUM_STAGES,
         funds=parse_amount(FUNDS),
         stake=parse_amount(STAKE),
         min_pay=None,
         options={},
     )
+    network.verifier_names = (VERIFIER, JUDGE)
     with network, Client(settings=network.submitter_settings) as client:
         contracts = network.network.contracts
         terminal.print(f"The Market contract is at {contracts['Market']}.")
         terminal.print(f"The Court contract is at {contracts['Court']}.")
-        terminal.print("Workers and verifiers measure this machine and list their prices ...")
+        terminal.print("The workers, the verifier and a judge measure this machine ...")
         _start_first_parties(network, plan)
-        options = job_options(seed, network.verifier_accounts)
+        options = job_options(seed, network.identities[VERIFIER].account)
         with choose_model(context, MODEL, offline=offline) as model:
             quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        terminal.print(f"\n{_describe_quote(quote)}\n\nTwo workers will cheat. The verifiers are not told.")
+        terminal.print(f"\n{_describe_quote(quote)}\n\nTwo workers will cheat. The verifier is not told.")
         job = client.post(quote, wait=False)
         terminal.print(f"Job {job.number} is posted. Watch it in a browser: {network.url}/")
 
-        outage = Outage(network, *plan.victims)
+        outage = Outage(network, plan.victim, VERIFIER)
         history = _run_job(terminal, network, job, plan=plan, outage=outage)
         record = job.result(model_folder)
         write_report(history, folder / "report.html")
@@ -144,7 +145,7 @@ def _describe_quote(quote: Quote) -> str:
     terms = quote.terms
     fields = {
         "Model": quote.spec.model.name,
-        "Training": f"{terms.steps} steps in {terms.stages} pipeline stages, with {len(terms.verifiers)} verifiers",
+        "Training": f"{terms.steps} steps in {terms.stages} pipeline stages",
         "Budget": f"{show_amount(quote.budget)}, of which a worker earns {show_amount(terms.price)} a step",
         "Stake": f"{show_amount(terms.stake)} for each stage, of which a slash takes half",
     }
@@ -152,7 +153,7 @@ def _describe_quote(quote: Quote) -> str:
 
 
 def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
-    """Start the verifiers and the cheats, and wait for their listings, on which the quote is based."""
+    """Start the verifier, the judge and the cheats, and wait for their listings, on which the quote is based."""
     network.start_verifiers()
     for cheat in plan.cheats:
         options = ["--slot", str(cheat.slot), "--attack", str(cheat.attack), "--from-step", str(cheat.first_false_step)]

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import BaseModel, PlainSerializer
 
 from lab.demo.outage import KilledProcess
-from lab.demo.plan import DemoPlan, WorkerPlan
+from lab.demo.plan import JUDGE, VERIFIER, DemoPlan, WorkerPlan
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.submitter.history import JobHistory
 from testbed.network import SUBMITTER, LabNetwork
@@ -27,10 +27,10 @@ class FindingSummary(BaseModel):
 
 
 class PartySummary(BaseModel):
-    """A verifier or a worker. Verifiers have no stake.
+    """The verifier, the judge or a worker. Only workers have stake.
 
     Attributes:
-        paid: Its pay according to the job's round records, with a verifier's start fee.
+        paid: Its pay according to the job's round records, with the verifier's start fee.
         received: The total that the vault has credited to it: its pay, and its share of slashes.
     """
 
@@ -127,7 +127,10 @@ def read_summary(
         ),
         task=task,
         workers=[_read_worker(balances, history, worker) for worker in plan.workers],
-        verifiers=[balances.read_party(name, stake_before=0, paid=verifier_pay) for name in network.verifier_names],
+        verifiers=[
+            balances.read_party(VERIFIER, stake_before=0, paid=verifier_pay),
+            balances.read_party(JUDGE, stake_before=0, paid=0),
+        ],
         job=JobMoney(
             id=job.number,
             budget=job.budget,
@@ -158,7 +161,7 @@ def find_failures(summary: Summary) -> list[str]:
         "a random audit has found a cheat": any(
             cheat.finding and cheat.finding.trigger is Trigger.RANDOM_AUDIT for cheat in cheats
         ),
-        "a worker and a verifier were killed": len(summary.killed) == 2,
+        "a worker and the verifier were killed": len(summary.killed) == 2,
     }
     for worker in summary.workers:
         checks[f"{worker.name} has received its pay"] = worker.received == worker.paid
@@ -168,17 +171,14 @@ def find_failures(summary: Summary) -> list[str]:
         else:
             is_punished = worker.upheld and worker.banned and worker.slashed > 0
             checks[f"{worker.name} cheats, and is slashed and banned"] = is_punished
-            checks[f"two verifiers have signed the report against {worker.name}"] = len(set(worker.signers)) == 2
+            checks[f"the judge has signed the report against {worker.name}"] = worker.signers == [VERIFIER, JUDGE]
             loss = worker.stake_before - worker.stake_after
             checks[f"{worker.name} loses only its slash and its deposit"] = (
                 loss == worker.slashed + worker.burnt_deposit
             )
             checks[f"{worker.name} is paid for no false step"] = worker.steps < worker.first_false_step
     for verifier in summary.verifiers:
-        checks[f"{verifier.name} has received its pay"] = verifier.received >= verifier.paid > 0
-        has_signed = any(verifier.name in cheat.signers for cheat in cheats)
-        is_rewarded = verifier.received > verifier.paid
-        checks[f"{verifier.name} shares in a slash exactly if it has signed one"] = is_rewarded == has_signed
+        checks[f"{verifier.name} has received its pay, and a share of the slashes"] = verifier.received > verifier.paid
     for victim in summary.killed:
         checks[f"{victim.name} has come back"] = victim.back_at_step is not None
     return [f"it is not true that {statement}" for statement, holds in checks.items() if not holds]

@@ -8,8 +8,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -23,18 +24,28 @@ from sentinel_market.network.chain.submitter import (
     get_job,
     get_job_state,
     list_newest_jobs,
+    list_predecessors,
     require_poster,
 )
 from sentinel_market.network.identity import require_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.verdict import ShownVerdict, judge_job
+from sentinel_market.protocol.verdict import Verdict, describe_false_updates, judge_job, judge_run
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.backing import close_if_stalled
-from sentinel_market.submitter.books import acceptance_fees, describe_pool, describe_refund, read_books
+from sentinel_market.submitter.books import describe_pool, describe_refund, read_books
+from sentinel_market.submitter.doubts import (
+    describe_job_doubts,
+    describe_tainted_predecessor,
+    list_tainted_predecessors,
+    list_trusted_records,
+)
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, RecoverableError, SentinelError, SpecError
+
+if TYPE_CHECKING:
+    from sentinel_market.submitter.history import JobHistory
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option(
@@ -43,6 +54,15 @@ _key = click.option(
 _network = click.option(
     "--network", metavar="LINE", help="Join line of the job's network, which later commands remember."
 )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Outcome:
+    """What `job show` can tell about a model without a key. `best_steps` is None if it is unknown."""
+
+    verdict: Verdict
+    doubts: Sequence[str] = ()
+    best_steps: int | None = None
 
 
 @click.group("job")
@@ -89,9 +109,9 @@ def show(context: CommandContext, number: int) -> None:
     terms = job.terms
     classes = f"unknown, because {problem}" if spec is None else spec.describe_classes()
     books = read_books(job, context.reader.deployment.coordinator_fee_bps)
-    shown = _read_verdict(context, job)
-    if shown and shown.verdict.distrusts_model:
-        state = shown.verdict.state
+    outcome = _read_outcome(context, job, spec)
+    if outcome.verdict.state == "tainted":
+        state = "tainted"
     fee_state = "paid" if job.is_accepted else "due"
     fields = {
         "job": f"{number}, {state}",
@@ -99,10 +119,10 @@ def show(context: CommandContext, number: int) -> None:
         "submitter": context.display_name(job.submitter),
         "steps": f"{job.recorded_steps} of {terms.steps}, in {job.rounds} records",
         "compute class": classes,
-        "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
+        "verifier": context.display_name(terms.verifier),
         "workers": _names(context, terms.allowed_workers) or "anybody",
         "price": f"{show_amount(terms.price)} for a step",
-        "fees": f"{show_amount(acceptance_fees(terms))}, {fee_state} at the acceptance",
+        "start fee": f"{show_amount(terms.start_fee)}, {fee_state} at the acceptance",
         "storage": f"{show_amount(terms.storage_fee)}, paid as the steps are recorded",
         "stake": f"{show_amount(terms.stake)} for a slot, of which {show_amount(terms.deposit)} is the deposit",
         "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
@@ -111,24 +131,29 @@ def show(context: CommandContext, number: int) -> None:
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",
     }
     if job.is_over:
-        fields["verdict"] = shown.verdict.describe() if shown else "unknown, because the votes are not available"
-    if shown and shown.verdict.distrusts_model:
+        fields["verdict"] = outcome.verdict.describe()
+    if outcome.verdict.distrusts_model:
         best = f"`sentinel job watch {number} --once` names it"
-        if spec and shown.best_steps is not None:
-            best = f"after step {spec.start.steps + shown.best_steps:,}"
+        if spec and outcome.best_steps is not None:
+            best = f"after step {spec.start.steps + outcome.best_steps:,}"
         fields["best checkpoint"] = f"{best}; `sentinel job continue {number}` goes on from there"
     pool = context.reader.pools.find_pool(job)
     if pool:
         fields["submitter"] = f"pool {pool.number}, organized by {context.display_name(pool.organizer)}"
     if not job.is_accepted:
         fields["acceptance"] = "none" if job.is_closed else f"awaited for {job.closes_at - job.time:,} s more"
-    text = format_fields(fields)
+    text = "\n\n".join([format_fields(fields), *map(format_paragraph, outcome.doubts)])
     if pool:
         text += f"\n\n{format_paragraph(describe_pool(pool))}"
     if not job.is_closed:
         text += "\n\n" + _format_slots(context, job)
         text += f"\n\nTo see what it waits for: sentinel job watch {number} --once"
-    facts = {"compute_class": compute_class, "books": books.to_json(), "verdict": shown.verdict if shown else None}
+    facts = {
+        "compute_class": compute_class,
+        "books": books.to_json(),
+        "verdict": outcome.verdict,
+        "doubts": outcome.doubts,
+    }
     context.print_result(_job_json(job, state) | facts, text)
 
 
@@ -159,15 +184,17 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
                 click.echo(json.dumps(to_json(progress)))
             if once:
                 if progress.failure:
-                    context.print_note(f"The verifiers ended the job: {progress.failure}.")
-                if progress.verdict and progress.verdict.distrusts_model:
-                    context.print_note(client.job(number).history().describe_verdict())
+                    context.print_note(f"The verifier ended the job: {progress.failure}.")
+                if progress.verdict:
+                    _print_doubts(context, client.job(number).history(), shown=progress.notes)
                 return
             previous = progress
+        if previous and previous.verdict and previous.verdict.state == "tainted":
+            context.print_note(format_paragraph(f"Job {number} is {previous.verdict.describe()}."))
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
             context.print_note(f"It cost {client.job(number).cost()}.")
             pool = context.reader.pools.find_pool(get_job(context.reader, number))
-            if pool and pool.state == "ended":
+            if pool and pool.state in ("ended", "interrupted"):
                 context.print_note(format_paragraph(describe_pool(pool)))
     key_flag = f" --key {key}" if key else ""
     context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
@@ -271,9 +298,9 @@ def _name_submitter(context: CommandContext, job: Job) -> str:
 
 
 def _read_state(context: CommandContext, job: Job) -> str:
-    """Return "stalled", a swarm's verdict if it is open or bad, or else the job's state on the chain."""
-    verdict = judge_job(job, voted_damaged=False)
-    if verdict.distrusts_model or verdict.state == "settling":
+    """Return "stalled", the verdict if it is open, tainted or bad, or else the job's state on the chain."""
+    verdict = judge_job(job)
+    if verdict.distrusts_model or verdict.state in ("settling", "tainted"):
         return verdict.state
     if job.is_closed or not job.claimed:
         return get_job_state(job)
@@ -298,22 +325,49 @@ def _read_spec(context: CommandContext, job: Job) -> tuple[JobSpec | None, str]:
         return None, unavailable
 
 
-def _read_verdict(context: CommandContext, job: Job) -> ShownVerdict | None:
-    """Return the verdict. An ended swarm also needs its votes, so a success is None if the coordinator is away."""
+def _read_outcome(context: CommandContext, job: Job, spec: JobSpec | None) -> _Outcome:
+    """Return the verdict and the doubts. If the coordinator is away, only the chain's counts are known."""
+    if spec is not None:
+        with suppress(SentinelError):
+            return _read_outcome_from_page(context, job, spec)
+    # Without the job files, nothing shows that the run has discarded the false updates of an earlier job.
+    tainted = [earlier for earlier in list_predecessors(context.reader, job) if earlier.payroll.false_updates]
+    doubts = [
+        f"Job {other.number}: {describe_false_updates(other.payroll.false_updates)}."
+        for other in (*tainted, job)
+        if other.payroll.false_updates
+    ]
+    verdict = judge_run(judge_job(job), sum(earlier.payroll.false_updates for earlier in tainted))
+    return _Outcome(verdict=verdict, doubts=doubts)
+
+
+def _read_outcome_from_page(context: CommandContext, job: Job, spec: JobSpec) -> _Outcome:
     from sentinel_market.network.connect import connect_coordinator
 
-    on_chain = judge_job(job, voted_damaged=False)
-    if not job.is_over or not job.payroll.num_samples or job.payroll.damaged:
-        return ShownVerdict(verdict=on_chain)
-    try:
-        with connect_coordinator(context.reader) as coordinator:
-            page = coordinator.get_verdict(job.number)
-    except SentinelError:
-        return None if on_chain.state == "success" else ShownVerdict(verdict=on_chain)
-    if on_chain.state == "success" and page.verdict.state in {"running", "settling"}:
-        return page  # The page is a moment behind the chain, and may still lack a vote.
-    verdict = judge_job(job, voted_damaged=page.verdict.state == "damaged")
-    return ShownVerdict(verdict=verdict, best_steps=page.best_steps)
+    chain = context.reader
+    with connect_coordinator(chain) as coordinator:
+        page = coordinator.get_verdict(job.number)
+        tainted = list_tainted_predecessors(chain, coordinator, job, spec)
+    records = chain.market.list_records(job) if job.payroll.false_updates else []
+    best = next((record.checkpoint for record in records if record.work and record.total_steps == page.best_steps), "")
+    trusted_record = max(list_trusted_records(spec, job.payroll, records, best=best), default=0)
+    doubts = describe_job_doubts(
+        job.number, spec, job.payroll, records, left_out_steps=page.left_out_steps, trusted_record=trusted_record
+    )
+    return _Outcome(
+        verdict=judge_run(judge_job(job), sum(earlier.payroll.false_updates for earlier in tainted)),
+        doubts=[*doubts, *map(describe_tainted_predecessor, tainted)],
+        best_steps=page.best_steps,
+    )
+
+
+def _print_doubts(context: CommandContext, history: JobHistory, *, shown: Sequence[str]) -> None:
+    """Print a bad or tainted verdict, and the doubts that the progress has not shown."""
+    if history.verdict.distrusts_model or history.verdict.state == "tainted":
+        context.print_note(history.describe_verdict())
+    for doubt in history.describe_doubts():
+        if doubt not in shown:
+            context.print_note(format_paragraph(doubt))
 
 
 def _format_slots(context: CommandContext, job: Job) -> str:

@@ -175,7 +175,7 @@ def _show_classes(context: CommandContext, options: RoleOptions) -> None:
     from sentinel_market.network.connect import connect_coordinator
 
     context.print_note("Testing this machine's compute classes ...")
-    offered = measure_classes(options.devices)
+    offered = measure_classes(options.devices, options.role)
     with connect_coordinator(context.reader) as coordinator:
         verifiers = [listing for listing in coordinator.get_listings() if listing.role == "verifier"]
     click.echo(f"\n{format_fields(describe_classes(offered, verifiers, context.network, role=options.role))}\n")

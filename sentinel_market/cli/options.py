@@ -44,7 +44,7 @@ class OptionFlag(click.Option):
             [option.flag, option.name],
             type=value_type,
             is_flag=kind == "boolean" or None,
-            multiple=kind == "array" or option.comma_separated,
+            multiple=kind == "array" or option.comma_separated or option.once,
             default=None,
             metavar=metavar or None,
             help=option.help,
@@ -58,7 +58,7 @@ class OptionFlag(click.Option):
         if not value:
             return None
         joined = ",".join(value)
-        if self.option.schema["type"] == "string":
+        if self.option.schema["type"] == "string":  # For an option that is given once, several values are invalid.
             return joined
         if self.option.comma_separated:
             value = tuple(item.strip() for item in joined.split(","))

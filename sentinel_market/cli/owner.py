@@ -20,8 +20,8 @@ from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.network.chain.client import ChainClient
+    from sentinel_market.network.chain.leftovers import Leftover
     from sentinel_market.protocol.market import Job
-    from sentinel_market.protocol.settlement import Sample
 
 
 @command(
@@ -31,8 +31,8 @@ if TYPE_CHECKING:  # These are slow to import.
 def admit(context: CommandContext, verifier: str) -> None:
     """Admit a verifier, as the network's owner.
 
-    Admit only verifiers that you trust: one can approve a poisoned model, and a reporter with its countersigners
-    can slash an honest worker.
+    Admit only verifiers that you trust: one can take the budget of its jobs or approve a poisoned model, and a
+    reporter with its countersigners can slash an honest worker.
     """
     account = _resolve_holder(context, verifier)
     _send(context, context.reader.registry.owner(), lambda chain: chain.registry.admit(account))
@@ -45,11 +45,11 @@ def admit(context: CommandContext, verifier: str) -> None:
 def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     """Permanently remove a verifier, as the network's owner.
 
-    Its signatures become invalid immediately. Jobs left with too few verifiers end, and their budgets can be refunded.
+    Its signatures become invalid immediately. Its jobs end, and their budgets can be refunded.
     `sentinel network status` shows how many verifiers a slash needs. If too few would remain, admit a new one first.
     """
     account = context.resolve_account(verifier)
-    question = f"Remove {account} for good, and end the jobs that need it?"
+    question = f"Remove {account} for good, and end its jobs?"
     is_confirmed = yes or context.dry_run or confirm(question, otherwise="nobody was removed")
     if not is_confirmed:
         context.print_result({"removed": None}, "Nobody was removed.")
@@ -123,64 +123,70 @@ def reports(context: CommandContext, key: str | None) -> None:
 
 @command(
     "resolve",
-    example="sentinel network resolve 1\nsentinel network resolve 1 --release\nsentinel network resolve 1 7 --return",
+    example="sentinel network resolve 1\nsentinel network resolve 1 --release\n"
+    "sentinel network resolve 1 --worker $ADDRESS --return",
     dry_run_flag=True,
 )
 @click.argument("number", metavar="JOB", type=click.IntRange(1))
-@click.argument("samples", metavar="[SAMPLE]...", type=click.IntRange(1), nargs=-1)
+@click.option("--worker", metavar="ADDRESS|NAME", help="Cover only this account, with its frozen pay.")
 @click.option("--release", "releases", is_flag=True, help="Pay the workers, without an audit.")
 @click.option("--return", "returns", is_flag=True, help="Add the pay to the submitter's next refund.")
 @yes_option
 def resolve(
-    context: CommandContext, *, number: int, samples: tuple[int, ...], releases: bool, returns: bool, yes: bool
+    context: CommandContext, *, number: int, worker: str | None, releases: bool, returns: bool, yes: bool
 ) -> None:
-    """List a swarm's held and frozen pay, or release or return it as the network's owner.
+    """List a job's held and frozen pay by account, or release or return it as the network's owner.
 
     You can decide once the job has ended and the slashable period has passed, and the decision is final. Without
-    sample numbers, it covers all held pay. Frozen pay has not passed its audit, so you must name its samples.
+    --worker, it covers all held pay. Frozen pay has not passed its audit, so you must name its account.
     """
     from sentinel_market.network.chain import leftovers
     from sentinel_market.network.chain.submitter import get_job
 
     if releases and returns:
         raise ConfigError("--release contradicts --return; pass only one of them")
-    if context.dry_run and not ((releases or returns) and len(samples) == 1):
-        raise ConfigError("--dry-run prints one transaction; name one sample, and add --release or --return")
+    if context.dry_run and not (releases or returns):
+        raise ConfigError("--dry-run prints the transaction of a decision; add --release or --return")
     chain = context.reader
     job = get_job(chain, number)
+    account = None if worker is None else context.resolve_account(worker)
     if not (releases or returns):
-        left = leftovers.list_leftovers(chain, job, samples)
-        text = f"{_format_samples(job, left)}\n\n{leftovers.describe_decision_time(chain, job)}"
-        context.print_result({"samples": left}, text if left else f"Job {number} has no held or frozen pay.")
+        left = leftovers.list_leftovers(chain, job, account)
+        text = f"{_format_leftovers(job, left)}\n\n{leftovers.describe_decision_time(chain, job)}"
+        owner = f" of {account}" if account else ""
+        context.print_result({"pay": left}, text if left else f"Job {number} has no held or frozen pay{owner}.")
         return
 
-    chosen = leftovers.choose_samples(chain, job, samples)
-    amount = exact_amount(sum(sample.steps for sample in chosen) * job.terms.price)
-    outcome, recipient = ("released", "the workers") if releases else ("returned", "the submitter")
-    context.print_note(_format_samples(job, chosen))
+    chosen = leftovers.choose_leftovers(chain, job, account)
+    if context.dry_run and len(chosen) > 1:
+        context.print_note(f"This is the first of {len(chosen)} transactions. Once it is mined, repeat the command.")
+        chosen = chosen[:1]
+    amount = exact_amount(sum(leftover.steps for leftover in chosen) * job.terms.price)
+    outcome, recipient = ("released", account or "the workers") if releases else ("returned", "the submitter")
+    context.print_note(_format_leftovers(job, chosen))
     question = f"Give {amount} to {recipient} for good?"
     if not (yes or context.dry_run or confirm(question, otherwise=f"nothing was {outcome}")):
         context.print_result({outcome: []}, f"Nothing was {outcome}.")
         return
 
     def resolve_all(owner: ChainClient) -> None:
-        for sample in chosen:
-            owner.market.resolve_sample(job.id, sample.number, release=releases)
+        for leftover in chosen:
+            owner.market.resolve_pay(job.id, leftover.worker, frozen=leftover.frozen, release=releases)
 
     _send(context, chain.registry.owner(), resolve_all)
-    context.print_result({outcome: [sample.number for sample in chosen]}, f"{amount} is {outcome} to {recipient}.")
+    context.print_result({outcome: chosen}, f"{amount} is {outcome} to {recipient}.")
 
 
 @command("approve", example="sentinel network approve 1 --verifier $ADDRESS")
 @click.argument("number", metavar="POOL", type=click.IntRange(1))
-@click.option("--verifier", "verifiers", multiple=True, metavar="ADDRESS|NAME", help="Each verifier of the successor.")
+@click.option("--verifier", metavar="ADDRESS|NAME", help="The verifier of the successor.")
 @click.option("--stake", metavar="AMOUNT", help="Stake that a worker of the successor reserves for a slot.")
 @click.option("--dry-run", "unsigned", is_flag=True, help="Print the EIP-712 digest for a multisig to sign.")
 @yes_option
 def approve(
-    context: CommandContext, *, number: int, verifiers: tuple[str, ...], stake: str | None, unsigned: bool, yes: bool
+    context: CommandContext, *, number: int, verifier: str | None, stake: str | None, unsigned: bool, yes: bool
 ) -> None:
-    """Let an interrupted pool continue with other verifiers or another stake, as the network's owner.
+    """Let an interrupted pool continue with another verifier or stake, as the network's owner.
 
     It sends nothing, and prints the organizer's command with your signature.
     """
@@ -188,8 +194,8 @@ def approve(
 
     chain = context.reader
     pool = chain.pools.get_pool(number)
-    accounts = [context.resolve_account(verifier) for verifier in verifiers]
-    terms = approval.plan_successor_terms(chain, pool, verifiers=accounts, stake=stake)
+    account = None if verifier is None else context.resolve_account(verifier)
+    terms = approval.plan_successor_terms(chain, pool, verifier=account, stake=stake)
     digest = approval.digest_approval(chain, pool, terms)
     context.print_note(format_fields(approval.describe_approval(pool, terms)))
     context.print_note("A verifier that colludes with the organizer can take the pool's money.")
@@ -214,15 +220,12 @@ def approve(
 COMMANDS = (admit, remove, reports, resolve, approve, transfer_ownership, accept_ownership)
 
 
-def _format_samples(job: Job, samples: Sequence[Sample]) -> str:
-    from sentinel_market.protocol.settlement import Outcome
-
-    states = {Outcome.PENDING: "held", Outcome.FAILED: "frozen: failed audit", Outcome.DAMAGED: "frozen: damaged job"}
+def _format_leftovers(job: Job, leftovers: Sequence[Leftover]) -> str:
     rows = []
-    for sample in samples:
-        pay = exact_amount(sample.steps * job.terms.price)
-        rows.append((sample.number, sample.worker, sample.steps, pay, states[sample.outcome]))
-    return format_table(("Sample", "Worker", "Steps", "Pay", "State"), rows)
+    for leftover in leftovers:
+        pay = exact_amount(leftover.steps * job.terms.price)
+        rows.append((leftover.worker, leftover.steps, pay, "frozen" if leftover.frozen else "held"))
+    return format_table(("Worker", "Steps", "Pay", "State"), rows)
 
 
 def _resolve_holder(context: CommandContext, name_or_address: str) -> str:

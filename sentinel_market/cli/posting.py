@@ -68,7 +68,7 @@ def continue_pool(
     """Plan the successor of a pool's job, ask, post it, and follow it to its result."""
     given = {name: value for name, value in changes.items() if value is not None}
     for name in given:
-        if name not in ("learning_rate", "verifiers", "stake"):
+        if name not in ("learning_rate", "verifier", "stake"):
             flag = "--data" if name == "data" else get_options(Options)[name].flag
             raise ConfigError(f"{flag} cannot change in the run that pool {number} pays for; {OTHER_MONEY}")
     require_outputs(run.out, run.report_to)
@@ -82,7 +82,7 @@ def continue_pool(
         require_empty_folder(folder)
         terminal.print_paragraph(f"{plan} The result goes to {folder}")
         if run.plan_only or not (run.yes or plan.posted or confirm("Start?", otherwise="nothing was started")):
-            facts = {"steps": plan.terms.steps, "budget": str(plan.budget), "verifiers": plan.terms.verifiers}
+            facts = {"steps": plan.terms.steps, "budget": str(plan.budget), "verifier": plan.terms.verifier}
             facts |= {"started": False, "warnings": plan.warnings, "spec": plan.spec}
             context.print_result(facts, "Nothing was started and nothing was paid.")
             return
@@ -172,5 +172,5 @@ def _quote_json(quote: Quote) -> dict[str, Any]:
         "seconds": quote.seconds,
         "cost": quote.cost.to_json(),
         "budget": str(quote.budget),
-        "verifiers": quote.terms.verifiers,
+        "verifier": quote.terms.verifier,
     }

@@ -53,7 +53,8 @@ shared_options = combine_options(
         type=click.IntRange(1, 16),
         metavar="N",
         default=1,
-        help="Shard each model across this many identical GPUs with FSDP2, with bit-identical results.",
+        help="Use this many identical GPUs, with bit-identical results. A worker shards each model across them with "
+        "FSDP2. A verifier replays one update of a swarm on each of them at once.",
     ),
     click.option(
         "--tensor-parallel",

@@ -14,8 +14,8 @@ from sentinel_market.cli.options import format_flags
 from sentinel_market.engine.config.fields import get_options
 from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 
-_NOT_REPEATED: Final = (*LENGTH_OPTIONS, "verifiers")
-"""The options left out of a resume command. A resumed run trains the remaining steps, and may need new verifiers."""
+_NOT_REPEATED: Final = (*LENGTH_OPTIONS, "verifier")
+"""The options left out of a resume command. A resumed run trains the remaining steps, and may need another verifier."""
 
 
 @dataclass(frozen=True, kw_only=True)

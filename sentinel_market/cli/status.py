@@ -84,7 +84,7 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
         "free_stake": str(vault.free_stake),
         "reserved_stake": str(vault.reserved_stake),
         "reservations": [_reservation_to_json(pay) for pay in status.pay if pay.position.reserved],
-        "pay": [_pay_to_json(pay, status) for pay in status.pay if pay.position.newest_sample],
+        "pay": [_pay_to_json(pay, status) for pay in status.pay if pay.has_steps],
         "unbonding": str(vault.unbonding),
         "unbonding_ends_at": vault.unbonding_ends_at if vault.unbonding else None,
         "is_verifier": status.is_verifier,
@@ -140,7 +140,7 @@ def _describe_money(status: AccountStatus) -> _Fields:
     if vault.balance:
         yield "Balance", f"{brief_amount(vault.balance)}, which `sentinel stake withdraw {_name(status)}` pays out"
     for pay in status.pay:
-        if pay.position.newest_sample:
+        if pay.has_steps:
             wait = pay.explain(status.late_pay)
             outlook = "" if wait is None else f". {wait.text}"
             yield "Pay", f"job {pay.job.number}: {pay.describe()}{outlook}"
@@ -165,7 +165,7 @@ def _describe_reservation(pay: JobPay) -> str:
     slots = " and ".join(f"slot {slot}" for slot in _list_slots(pay))
     if slots:
         return f"{amount} for {slots} of job {job.number}; a drop can burn {show_amount(job.terms.deposit)}"
-    if pay.pending:
+    if pay.position.steps.held:
         text = f"{amount} for job {job.number}, until its held pay is settled"
     else:
         until = format_chain_time(pay.position.reserved_until)

@@ -46,8 +46,7 @@ def list_mistakes(args: Sequence[str], context: click.Context) -> list[str]:
     for flag in unknown:
         if flag not in removed:
             problems.sentences.append(f"No such option {flag!r:.80}. {suggest_option(flag, context)}")
-    if removed:
-        problems.sentences.append(describe_removed(removed))
+    problems.sentences += describe_removed(removed)
     values = {}
     for parameter, texts in given.items():
         try:

@@ -73,12 +73,13 @@ def continue_job(
     """Resume training from the last checkpoint of JOB, which is a result folder or a job number.
 
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
-    the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.
+    the earlier job is yours and still open, it is closed. An absent verifier is replaced, and --verifier names another.
     A job that is damaged, or whose steps were mostly not released, resumes from its best checkpoint.
     Without --out or --name, the result goes beside the earlier one, so my-model is continued in my-model-2.
 
-    If a pool's job has ended early, its organizer continues it with the pool's remaining money, and may only lower
-    --learning-rate. --verifier and --stake need an --approval. With --budget or --crowdfund, that money is not used.
+    If a pool's job has ended early, or the pay for false steps has come back, its organizer continues it with the
+    pool's remaining money, and may only lower --learning-rate. --verifier and --stake need an --approval. With --budget
+    or --crowdfund, that money is not used.
     """
     run, _, changes = _parse(context, flags, is_new_run=False)
     changes["data"] = data or None

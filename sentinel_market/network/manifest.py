@@ -67,7 +67,7 @@ class Manifest:
         confirmations: A block counts as final when this many blocks follow it.
         poll_seconds: The interval at which programs poll the chain, which is about the block time.
         certificate: The coordinator's pinned TLS certificate (PEM). None trusts public authorities.
-        contact_seconds: Verifiers drop a worker that has been out of contact for this long.
+        contact_seconds: A verifier drops a worker that has been out of contact for this long.
         gas_price: The value of a million gas, in base units. Verifiers accept only jobs that pay for their records.
         storage_price: The coordinator's price per gigabyte and day, in base units.
         slashing_classes: The ids of the compute classes in which the operator has enabled slashing. Workers in a
@@ -117,7 +117,7 @@ class Manifest:
     @property
     def domain(self) -> Domain:
         """The EIP-712 domain, which ties a signature to this chain and these contracts."""
-        return Domain(chain_id=self.chain_id, market=self.contracts["Market"], court=self.contracts["Court"])
+        return Domain(chain_id=self.chain_id, court=self.contracts["Court"])
 
     @property
     def currency(self) -> Currency:

@@ -1,4 +1,4 @@
-"""Read an account's pay in a swarm, for the worker's log and `sentinel status`. Amounts are in base units."""
+"""Read an account's pay in a job, for the worker's log and `sentinel status`. Amounts are in base units."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ from dataclasses import asdict, dataclass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.held_pay import PayWait, explain_held_pay
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.settlement import Outcome, Position, Sample
+from sentinel_market.protocol.settlement import Position, StepTotals
 from sentinel_market.utils.amounts import brief_amount
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobPay:
-    """An account's position in a job, and its samples that await a settlement, oldest first."""
+    """An account's position in a job."""
 
     job: Job
     position: Position
-    pending: tuple[Sample, ...]
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether any step of the account was recorded."""
+        return self.position.steps != StepTotals()
 
     @property
     def amounts(self) -> dict[str, int]:
@@ -29,11 +33,11 @@ class JobPay:
         """Return when the held pay is expected, or why it is late. Return None if no pay is held.
 
         Args:
-            late_pay: The result of `CoordinatorClient.get_late_pay`, which also knows what the verifiers say.
+            late_pay: The result of `CoordinatorClient.get_late_pay`, which also knows what the verifier says.
         """
-        if self.pending and self.job.number in late_pay:
+        if self.position.steps.held and self.job.number in late_pay:
             return PayWait(late_pay[self.job.number], is_late=True)
-        return explain_held_pay(self.job, self.pending)
+        return explain_held_pay(self.job, self.position)
 
     def describe(self) -> str:
         """Return the amounts as text, with the reason for any loss."""
@@ -51,13 +55,4 @@ class JobPay:
 
 def read_pay(chain: ChainClient, job: Job, account: str) -> JobPay:
     """Return an account's pay at the block of `job`. Raises ChainUnavailableError."""
-    position = chain.market.get_position(job.id, account, block=job.block)
-    pending: tuple[Sample, ...] = ()
-    if position.steps.held:
-        # Usually the newest sample has all the held pay, which saves reading the older ones.
-        for first in (position.newest_sample, 1):
-            own = [sample for sample in chain.market.list_samples(job, first) if sample.worker == account]
-            pending = tuple(sample for sample in own if sample.outcome is Outcome.PENDING)
-            if sum(sample.steps for sample in pending) == position.steps.held:
-                break
-    return JobPay(job=job, position=position, pending=pending)
+    return JobPay(job=job, position=chain.market.get_position(job.id, account, block=job.block))

@@ -7,8 +7,6 @@ step, the first message counts. After a worker reports a step as diverged, its l
 
 from __future__ import annotations
 
-import itertools
-import math
 import threading
 from collections import Counter
 from collections.abc import Hashable, Sequence
@@ -19,16 +17,14 @@ from sentinel_market.network.transport.api import UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import (
-    AllClearMessage,
     AuditMessage,
-    CutMessage,
     DivergedMessage,
     Message,
+    RoundMessage,
     Signed,
     StepMessage,
     TensorMessage,
     UpdateMessage,
-    VoteMessage,
     WorkerMessage,
 )
 from sentinel_market.utils.errors import CoordinatorUnavailableError
@@ -66,7 +62,6 @@ class Feed:
         self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
         self._steps: _Index[tuple[object, ...]] = _Index()
         self._others: _Index[Hashable] = _Index()
-        self._ranks = itertools.count()
         self._signed_twice: set[tuple[str, LeaseId]] = set()
 
     def poll(self, wait: float = 0.0) -> None:
@@ -101,7 +96,7 @@ class Feed:
                 return
 
     def announce_block(self, block: int) -> None:
-        """Tell the coordinator that a verifier has changed the job in this block, so that it wakes all parties."""
+        """Tell the coordinator that the verifier has changed the job in this block, so that it wakes all parties."""
         with suppress(CoordinatorUnavailableError):  # The coordinator's next poll finds the block anyway.
             self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
@@ -132,12 +127,6 @@ class Feed:
         with self._lock:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
-    def find_rank(self, signed: Signed[Message]) -> float:
-        """Return a number that orders the messages as the feed does, or infinity if it is no longer cached."""
-        key = signed.signer, signed.digest
-        with self._lock:
-            return self._steps.ranks.get(key, self._others.ranks.get(key, math.inf))
-
     def has_signed_twice(self, worker: Lease) -> bool:
         """Return whether a worker has signed conflicting updates for one step, as when it runs twice."""
         with self._lock:
@@ -155,7 +144,7 @@ class Feed:
         return cast("list[Signed[M]]", matches)
 
     def forget_recorded(self, cursors: Sequence[int]) -> None:
-        """Evict the steps and the votes that a round record on the chain has made obsolete.
+        """Evict the messages that a round record on the chain has made obsolete.
 
         Args:
             cursors: The cursor of each replica in that record.
@@ -179,31 +168,26 @@ class Feed:
         message = signed.message
         if message.job != self._job_id or self._is_recorded(message):
             return
-        rank = next(self._ranks)
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
             # The key includes the replica, whose cursor decides when a message is obsolete. So a message and its
             # ignored duplicates always become obsolete together.
             step = (signed.signer, message.worker, message.run, message.replica, message.cursor)
             if (DivergedMessage, *step, None) in self._steps.messages:
-                return  # Otherwise the verifiers' verdicts would depend on when each has read the feed.
+                return  # Otherwise the verifier's verdict would depend on when it has read the feed.
             key = (type(message), *step, part)
             is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
-            self._steps.add(key, signed, rank)
+            self._steps.add(key, signed)
         elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
-            self._others.add((type(message), signed.signer, message.worker), signed, rank)
+            self._others.add((type(message), signed.signer, message.worker), signed)
         elif not isinstance(message, AuditMessage):  # No participant reads these, and they never expire.
-            self._others.add(signed.signer + signed.digest, signed, rank)
+            self._others.add(signed.signer + signed.digest, signed)
 
     def _is_recorded(self, message: Message) -> bool:
-        if isinstance(message, VoteMessage):
+        if isinstance(message, RoundMessage):
             return message.record.total_steps < sum(self._cursors)
-        if isinstance(message, CutMessage):
-            return message.steps < sum(self._cursors)
-        if isinstance(message, AllClearMessage):
-            return sum(message.cursors) < sum(self._cursors)
         if isinstance(message, StepMessage) and message.replica < len(self._cursors):
             return message.cursor < self._cursors[message.replica]
         return False
@@ -214,16 +198,13 @@ class _Index(Generic[K]):
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}
-        self.ranks: dict[tuple[str, str], int] = {}  # The key is the signer and the digest.
         self.evicted_cursors: dict[str, int] = {}  # The highest cursor among each signer's evicted messages.
         self._sizes: Counter[str] = Counter()
 
-    def add(self, key: K, signed: Signed[Message], rank: int) -> None:
+    def add(self, key: K, signed: Signed[Message]) -> None:
         if key not in self.messages:
             self.messages[key] = signed
             self._sizes[signed.signer] += len(signed.envelope.text)
-        if self.messages[key].digest == signed.digest:  # A feed that is read again gives all messages new ranks.
-            self.ranks[signed.signer, signed.digest] = rank
         while self._sizes.total() > _MAX_CACHED_BYTES:
             ((signer, _),) = self._sizes.most_common(1)
             key, oldest = next(item for item in self.messages.items() if item[1].signer == signer)
@@ -233,5 +214,4 @@ class _Index(Generic[K]):
 
     def remove(self, key: K) -> None:
         signed = self.messages.pop(key)
-        del self.ranks[signed.signer, signed.digest]
         self._sizes[signed.signer] -= len(signed.envelope.text)

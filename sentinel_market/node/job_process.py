@@ -27,7 +27,7 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.conformance.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -112,12 +112,6 @@ class RemoteStage(Stage):
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
         return norm
-
-    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-        [gradient] = self.process.call(
-            rank.compute_layer_gradient, self.key, batch, layer, config, num_passes=len(batch.microbatches)
-        )
-        return gradient
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         if len(self.process.rank_devices) > 1:  # No rank has the whole gradient of the adapters.

@@ -17,7 +17,7 @@ import torch
 
 from sentinel_market.engine.compute.classes import apply_settings
 from sentinel_market.engine.compute.device import Devices, find_backend, free_device_memory, is_cpu
-from sentinel_market.engine.conformance.self_test import run_self_test
+from sentinel_market.engine.conformance.self_test import require_implementation, run_self_test
 from sentinel_market.engine.models.store import usable_disk_bytes
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
@@ -35,7 +35,7 @@ from sentinel_market.node.job_process import list_classes, native_class
 from sentinel_market.node.kept_states import KeptStates
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
-from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
+from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, ListedRole, Machine
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import cache_folder, lock_file, write_atomically
@@ -53,8 +53,13 @@ _EAGER_SLOWDOWN: Final = 4
 """On a GPU, eager portable kernels take about this many times as long as compiled ones. See `lab.bench.roofline`."""
 
 
+def choose_listed_devices(devices: Devices, role: ListedRole) -> Devices:
+    """Return the devices that share a step, whose classes and speeds are listed. A replay runs on a single device."""
+    return Devices(devices.name) if role == "verifier" and not devices.tensor_parallel else devices
+
+
 def measure_machine(
-    participant: Participant, *, reuse: bool = False, max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
+    participant: Participant, *, role: ListedRole = "worker", max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
 ) -> Machine:
     """Measure this machine. For the upload test, the account needs the minimum stake.
 
@@ -62,26 +67,31 @@ def measure_machine(
     class has changed. Only the disk is always measured, so that a higher limit takes effect at once.
 
     Args:
-        reuse: Keep the speeds that this account last listed for the same device. A verifier's price for a job follows
-            from its speeds, and must not rise between a quote and the job's end.
+        role: A verifier keeps the speeds that it last listed for the same device. Its price for a job follows from
+            its speeds, and must not rise between a quote and the job's end.
         max_disk_bytes: The owner's limit for downloaded base models, and for a swarm's files.
 
     Raises:
         ConfigError: The device cannot train.
         CoordinatorUnavailableError: The coordinator does not take the upload.
     """
-    devices = participant.devices
+    native = native_class(participant.devices)  # This also checks that all devices are equal.
+    devices = choose_listed_devices(participant.devices, role)
+    num_devices = participant.devices.count // devices.count
     path = participant.directory / "machine.json"
     last = None
     with suppress(OSError, MalformedError):
         last = Machine.from_bytes(path.read_bytes())
     kept_bytes = KeptStates(participant.directory).count_bytes()  # A job reuses or evicts them.
     disk_bytes = min(usable_disk_bytes() + kept_bytes, max_disk_bytes)
-    if last is not None and _has_work(participant) and native_class(devices) in last.classes:
-        return last.model_copy(update={"disk_bytes": disk_bytes})
+    if last is not None and _has_work(participant) and native in last.classes:
+        return last.model_copy(update={"disk_bytes": disk_bytes, "num_devices": num_devices})
 
     hardware = measure_for_listing(devices, participant.stopping)
-    if reuse and last is not None and last.device == hardware.device:
+    if hardware.portable_flops:  # Each GPU has a self-test of its own, without which its kernels are not compiled.
+        for name in participant.devices.rank_names(num_devices)[1:]:
+            require_implementation(name, participant.stopping, compiles=not is_cpu(name))
+    if role == "verifier" and last is not None and last.device == hardware.device:
         speeds = {"fp32_flops": last.fp32_flops, "half_flops": last.half_flops, "disk_speed": last.disk_speed}
         if hardware.portable_flops:  # This speed rises once the kernels are compiled.
             speeds["portable_flops"] = max(last.portable_flops, hardware.portable_flops)
@@ -95,6 +105,7 @@ def measure_machine(
         uplink=uplink,
         round_trip_ms=min(MAX_ROUND_TRIP_MS, round(1000 * round_trip)),
         classes=list_classes(devices, participant.stopping),
+        num_devices=num_devices,
     )
     write_atomically(path, machine.to_bytes())
     return machine
@@ -171,11 +182,11 @@ def _measuring_alone(stopping: threading.Event | None) -> AbstractContextManager
 
 
 def _has_work(participant: Participant) -> bool:
-    """Return whether the account holds a slot, or is a verifier of a job that has not ended."""
+    """Return whether the account holds a slot, or is the verifier of a job that has not ended."""
     chain, account = participant.chain, participant.account
     if chain.registry.is_admitted(account):
         jobs = map(chain.market.get_job, chain.market.list_jobs())
-        if any(account in job.terms.verifiers and not job.has_ended for job in jobs):
+        if any(job.terms.verifier == account and not job.has_ended for job in jobs):
             return True
     return bool(chain.market.list_held_leases(account))
 
@@ -193,7 +204,8 @@ def describe_machine(machine: Machine) -> str:
         figures = f"{machine.half_flops / 1e12:,.1f} TFLOP/s, {machine.gpu_bytes / 1e9:.1f} GB on the GPU"
     else:
         figures = f"{machine.fp32_flops / 1e9:,.0f} GFLOP/s, {machine.host_bytes / 1e9:.1f} GB of memory"
-    return f"{machine.device}: {figures}, uplink {machine.uplink / 1e6:,.0f} Mbit/s"
+    count = f" (each of {machine.num_devices} devices)" if machine.num_devices > 1 else ""
+    return f"{machine.device}{count}: {figures}, uplink {machine.uplink / 1e6:,.0f} Mbit/s"
 
 
 def _describe_devices(device: str, count: int) -> str:

@@ -1,8 +1,8 @@
 """The queue through which a participant uploads the blobs and messages of one job to the coordinator.
 
 Uploads leave in order, except for *urgent* ones: the tensors for which another pipeline stage waits. Those are sent
-concurrently, and any other upload yields the uplink to them. While the coordinator refuses the next upload, a
-verifier's verdicts overtake it, so that no refusal can hold up the workers' pay.
+concurrently, and any other upload yields the uplink to them. While the coordinator refuses the next upload, the
+verifier's messages overtake it, so that no refusal can hold up the workers' pay.
 
 A coordinator that loses its storage starts a new feed with a new id. Each upload remembers the id of the feed that
 received it, so all are sent again after a loss.
@@ -269,4 +269,4 @@ class Outbox:
             if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 raise
             # Cheats decide how much evidence there is, so waiting for room would let them stop the job.
-            log.error("Evidence abandoned, so no other verifier can replay its step: %s", error)
+            log.error("Evidence abandoned, so no judge can replay its step: %s", error)

@@ -10,6 +10,7 @@ from typing import Final
 from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.listing import ListedRole
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import to_printable
 from sentinel_market.protocol.status import MAX_AWAITED, RENEWALS_PER_CONTACT_PERIOD, Awaited, SeenStatus, State, Status
 from sentinel_market.utils.errors import CoordinatorUnavailableError, ProtocolMismatchError
@@ -45,10 +46,13 @@ class Presence(BackgroundLoop):
         """Whether the last renewal has succeeded, and began less than half of `contact_seconds` ago."""
         return self._clock.now() - self._renewed_at < self._contact_seconds / 2
 
-    def set(self, state: State, reason: str = "", awaited: Sequence[Awaited] = ()) -> None:
-        """Change the status. A new state or reason is sent at once, and `awaited` with the next renewal."""
+    def set(
+        self, state: State, reason: str = "", *, awaited: Sequence[Awaited] = (), turned_away: Sequence[LeaseId] = ()
+    ) -> None:
+        """Change the status. A new state or reason is sent at once, and the other fields with the next renewal."""
         previous = self._status
-        status = _build_status(self._participant, self._role, state, reason=reason, awaited=awaited)
+        status = _build_status(self._participant, self._role, state, reason=reason)
+        status = status.model_copy(update={"awaited": tuple(awaited[:MAX_AWAITED]), "turned_away": tuple(turned_away)})
         self._status = status
         if previous is None or (previous.state, previous.reason) != (status.state, status.reason):
             self._wake.set()
@@ -82,16 +86,8 @@ def send_status(participant: Participant, job_id: str, role: ListedRole, state: 
     return _put_status(participant, job_id, _build_status(participant, role, state, reason=reason)) is not None
 
 
-def _build_status(
-    participant: Participant, role: ListedRole, state: State, *, reason: str, awaited: Sequence[Awaited] = ()
-) -> Status:
-    return Status(
-        role=role,
-        account=participant.account,
-        state=state,
-        reason=to_printable(reason),
-        awaited=tuple(awaited[:MAX_AWAITED]),
-    )
+def _build_status(participant: Participant, role: ListedRole, state: State, *, reason: str) -> Status:
+    return Status(role=role, account=participant.account, state=state, reason=to_printable(reason))
 
 
 def _put_status(participant: Participant, job_id: str, status: Status) -> tuple[SeenStatus, ...] | None:

@@ -34,7 +34,7 @@ from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates import memory
@@ -235,10 +235,6 @@ def step_locally(key: int, lr: float, config: TrainingConfig) -> float | None:
     with suppress(NonFiniteError):
         return _stages[key].step_locally(lr, config)
     return None
-
-
-def compute_layer_gradient(key: int, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-    return _stages[key].compute_layer_gradient(batch, layer, config)
 
 
 def count_gradient_rows(key: int, config: TrainingConfig) -> int:

@@ -24,7 +24,6 @@ from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import (
-    FindingMessage,
     Message,
     ReportMessage,
     Signed,
@@ -66,9 +65,9 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
     return spec
 
 
-def find_samples_file(participant: Participant, job_id: str) -> Path:
-    """Return the file of a verifier's samples. While it exists, an ended job's files are not deleted."""
-    return participant.directory / job_id / "samples" / "kept.json"
+def find_periods_file(participant: Participant, job_id: str) -> Path:
+    """Return the file of a verifier's pay periods. While it exists, an ended job's files are not deleted."""
+    return participant.directory / job_id / "pay" / "periods.json"
 
 
 class JobSession:
@@ -115,7 +114,7 @@ class JobSession:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        if self.snapshot.job.has_ended and not find_samples_file(self.participant, self.job_id).exists():
+        if self.snapshot.job.has_ended and not find_periods_file(self.participant, self.job_id).exists():
             shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
 
     @property
@@ -161,7 +160,7 @@ class JobSession:
         """
         signed = sign_message(self.participant.key, message)
         evidence: set[str] = set()
-        if isinstance(message, FindingMessage | ReportMessage):
+        if isinstance(message, ReportMessage):
             blobs = list(blobs)
             evidence = {digest_blob(blob) for blob in blobs} - set(message.blobs)  # The message needs its index.
         # A worker's steps build on each other, and the last loss tells the submitter that the results have arrived.
@@ -274,7 +273,10 @@ class JobSession:
         if is_quiet and self._quiet_polls < max_quiet_polls:
             if self._quiet_polls % _QUIET_POLLS:
                 return previous
-            return replace(previous, job=replace(job, time=chain.reader.block_time(chain.confirmed_block())))
+            later = replace(job, time=chain.reader.block_time(chain.confirmed_block()))
+            # A claim that the coordinator has not announced may have moved these times, and an end is final.
+            if (later.is_closed, later.has_ended) == (job.is_closed, job.has_ended):
+                return replace(previous, job=later)
         snapshot = poll_job(chain, self.job_id, self.spec, previous=previous)
         self._changed_block = changed_block
         self._quiet_polls = 0

@@ -10,17 +10,13 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import NUM_RECENT_RECORDS, find_laggards
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import RoundPlan, count_steps_by_lease, plan_round
-from sentinel_market.protocol.signing import SigningKeys, collect_signatures
 from sentinel_market.utils.errors import MalformedError
-
-_KEY_REFRESH_SECONDS: Final = 60
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,9 +28,6 @@ class JobSnapshot:
         paid_steps: The steps that records have listed for each lease since this program began to follow the job.
         recent_records: The newest few records, oldest first.
         laggards: The workers that these records ask to leave a swarm. See `protocol.laggards`.
-        verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.
-            A removed verifier has none.
-        keys_time: The block time at which those keys were read.
     """
 
     job: Job
@@ -43,27 +36,6 @@ class JobSnapshot:
     paid_steps: Mapping[LeaseId, int]
     recent_records: Sequence[RoundRecord]
     laggards: AbstractSet[LeaseId]
-    verifier_keys: SigningKeys
-    keys_time: int
-
-    def is_verifier(self, key: str) -> bool:
-        """Return whether a key may sign for one of the job's verifiers."""
-        return any(key in keys for keys in self.verifier_keys)
-
-    def count_verifiers(self, signers: AbstractSet[str]) -> int:
-        """Return how many verifiers these keys sign for. Each verifier and each key counts at most once."""
-        num_accounts = sum(not signers.isdisjoint(keys) for keys in self.verifier_keys)
-        return min(num_accounts, sum(map(self.is_verifier, signers)))
-
-    def collect_quorum(self, digest: str, candidates: Sequence[tuple[str, str]]) -> list[bytes] | None:
-        """Return the signatures of a digest in the contract's form, or None if too few verifiers have signed it.
-
-        Args:
-            candidates: Untrusted pairs of a key's address and a signature in hex.
-        """
-        signatures = collect_signatures(self.verifier_keys, digest, candidates)
-        num_signers = len(set(signatures) - {b""})  # A key counts once, even if several verifiers name it.
-        return signatures if num_signers >= self.job.terms.threshold else None
 
 
 def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:
@@ -97,16 +69,6 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
         paid_steps.update(count_steps_by_lease(records))
 
     leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
-    if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:
-        verifier_keys = previous.verifier_keys
-        keys_time = previous.keys_time
-    else:
-        verifier_keys = read_signing_keys(chain, job.terms.verifiers)
-        keys_time = job.time
-    admitted = chain.registry.list_verifiers(block=block)
-    admitted_keys = []
-    for account, keys in zip(job.terms.verifiers, verifier_keys, strict=True):
-        admitted_keys.append(keys if account in admitted else set())
     return JobSnapshot(
         job=job,
         plan=plan,
@@ -114,8 +76,6 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
         paid_steps=paid_steps,
         recent_records=recent,
         laggards=find_laggards(spec, recent),
-        verifier_keys=tuple(admitted_keys),
-        keys_time=keys_time,
     )
 
 
@@ -138,9 +98,6 @@ def _read_leases(
     return leases
 
 
-def read_signing_keys(chain: ChainClient, accounts: Sequence[str]) -> SigningKeys:
-    """Return the addresses that may sign for each account.
-
-    These are the account's own address and its hot key. Several accounts may share a hot key.
-    """
-    return tuple({account, chain.vault.get_account(account).hot_key or account} for account in accounts)
+def read_signing_keys(chain: ChainClient, account: str) -> set[str]:
+    """Return the addresses that may sign for an account: its own address, and its hot key."""
+    return {account, chain.vault.get_account(account).hot_key or account}

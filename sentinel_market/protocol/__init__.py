@@ -4,7 +4,7 @@ Start at `job`, the job file, and at `rounds`, which derives the plan of a round
 `job.RoundKind` has what differs between a single replica and a swarm.
 `messages` defines the signed messages, `market` the contracts' structs, and `signing` keys and signatures.
 `causes` lists why a step is audited, a worker is dropped, or a job ends early.
-`settlement` defines a swarm's samples, `samples` estimates their number, and `held_pay` explains the wait for pay.
+`settlement` defines held pay, `pay_waits` estimates the wait for it, and `held_pay` explains why it is late.
 `verdict` says whether a job is a success.
 `laggards` finds the workers that are asked to leave a swarm.
 `listing`, `status`, `waits` and `history` are informational. `costs` and `limits` price and bound a job.

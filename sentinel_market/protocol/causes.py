@@ -10,13 +10,13 @@ from typing import Final
 
 
 class Trigger(StrEnum):
-    """The check that led a verifier to refuse a step.
+    """The check that led the verifier to refuse a step.
 
     Attributes:
         QUALIFYING_STEP: A lease's first step is always audited, to show that its machine reproduces the compute class.
         EMA_CHECK: The EMA check flagged the step as an outlier.
         RULE: The step broke a rule that every honest step follows.
-        RANDOM_AUDIT: The draw selected the step, or it is a swarm's sample.
+        RANDOM_AUDIT: The draw selected the step, or a swarm's pay period has kept it.
         LEFT_OUT: A swarm's merge left the update out, and no other update raised the loss as much.
         FOLLOW_UP: The worker was already accused, or a later stage could not use the worker's output.
     """

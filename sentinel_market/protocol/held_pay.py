@@ -5,21 +5,21 @@ These are pure functions, for the worker's log, `sentinel status` and the page.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.messages import SettlementMessage
-from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND, MAX_SAMPLE_SECONDS, SAMPLES_PER_JOB, Outcome, Sample
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, Position
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import shorten_reason, verifier_statuses
+from sentinel_market.protocol.waits import find_verifier_status, shorten_reason
 from sentinel_market.utils.text import format_duration, short_address
 
-OVERDUE_RECORDS: Final = 2 * MAX_RECORDS_BEHIND
-"""A closed sample is overdue after this many more records. That leaves time for the wait for other verifiers."""
+MAX_HELD_SECONDS: Final = 2 * MAX_PERIOD_SECONDS
+"""A swarm's held pay is overdue after this time without a settlement. A due pay period may wait for its replay."""
+MAX_SOLO_HELD_SECONDS: Final = 3600
+"""The same for a single replica, whose verifier settles right after each record."""
 OVERDUE_SECONDS: Final = 86_400
-"""After a job's end, its samples are overdue when none was settled for this long."""
+"""After a job's end, all its held pay is late when none was settled for this long."""
 _LAST_RESORT: Final = "Held pay does not expire, and the network's owner can release it after the job."
 
 
@@ -31,89 +31,59 @@ class PayWait(NamedTuple):
 
 
 def explain_held_pay(
-    job: Job,
-    samples: Iterable[Sample],
-    *,
-    statuses: Sequence[SeenStatus] | None = None,
-    verdicts: Iterable[SettlementMessage] = (),
-    contact_seconds: int = 0,
+    job: Job, position: Position, *, statuses: Sequence[SeenStatus] | None = None, contact_seconds: int = 0
 ) -> PayWait | None:
-    """Return when an account's oldest held pay is expected, or why it is late. Return None if it has no held pay.
+    """Return when an account's held pay is expected, or why it is late. Return None if it has no held pay.
 
     Args:
-        samples: The account's samples in the job. The settled ones may be left out.
+        position: The account's position in the job.
         statuses: The job's statuses, or None if they are not known.
-        verdicts: The settlement messages that the job's verifiers have signed, oldest first.
         contact_seconds: The network's contact period, which is needed with `statuses`.
     """
-    pending = [sample for sample in samples if sample.outcome is Outcome.PENDING]
-    oldest = min(pending, key=lambda sample: sample.number, default=None)
-    if oldest is None:
+    if not position.steps.held:
         return None
-    obstacle = _find_obstacle(job, oldest, statuses, verdicts=verdicts, contact_seconds=contact_seconds)
+    obstacle = _find_obstacle(job, position, statuses, contact_seconds)
     if obstacle is not None:
         return PayWait(f"The held pay is late: {obstacle}. {_LAST_RESORT}", is_late=True)
-    if oldest.is_closed:
-        return PayWait(f"Sample {oldest.number} awaits its replay, which releases its pay if it passes.")
-    wait = format_duration(_estimate_wait(job, oldest))
-    return PayWait(f"At the job's pace so far, the held pay is expected in about {wait}.")
+    if not job.terms.round_kind.has_pay_periods:
+        return PayWait("The held pay has passed its audits, and the verifier's next transaction releases it.")
+    seconds = _estimate_longest_wait(job, position)
+    if seconds <= 0:
+        return PayWait("The held pay awaits its audit, and is released if that passes.")
+    return PayWait(f"At the job's pace so far, the held pay is due for its audit within {format_duration(seconds)}.")
 
 
-def is_overdue(job: Job, sample: Sample) -> bool:
-    """Return whether the chain alone shows that a sample should have been settled by now."""
-    if sample.outcome is not Outcome.PENDING or not sample.is_closed:
-        return False
-    if job.has_ended and job.seconds_without_settlement > OVERDUE_SECONDS:
-        return True
-    # A small job can make many records while one transaction waits for its block.
-    is_old = job.time - sample.opened_at > STALL_TIMEOUT_SECONDS
-    return is_old and job.rounds - sample.last_round >= OVERDUE_RECORDS
+def is_overdue(job: Job, position: Position) -> bool:
+    """Return whether the chain alone shows that some of an account's held pay should have been settled by now."""
+    limit = MAX_HELD_SECONDS if job.terms.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
+    return position.steps.held > 0 and job.time - position.held_since > limit
 
 
 def _find_obstacle(
-    job: Job,
-    sample: Sample,
-    statuses: Sequence[SeenStatus] | None,
-    *,
-    verdicts: Iterable[SettlementMessage],
-    contact_seconds: int,
+    job: Job, position: Position, statuses: Sequence[SeenStatus] | None, contact_seconds: int
 ) -> str | None:
-    """Return the best known reason why a pending sample is late, or None if it is not."""
-    if job.lacks_verifiers:
-        return "too few of the job's verifiers are still admitted"
-    num_spare = len(job.terms.verifiers) - job.terms.threshold
-    obstacles = []
-    for verdict in verdicts:
-        if verdict.settlement.sample == sample.number and verdict.settlement.outcome is Outcome.PENDING:
-            obstacles.append(f"a verifier cannot replay sample {sample.number} ({shorten_reason(verdict.reason)})")
-    num_unable = len(obstacles)
+    """Return the best known reason why held pay is late, or None if it is not."""
+    name = f"verifier {short_address(job.terms.verifier)}"
+    if job.lacks_verifier:
+        return f"the network's owner has removed {name}"
     if statuses is not None:
-        verifiers = verifier_statuses(job, statuses)
-        for account in job.terms.verifiers:
-            seen = verifiers.get(account)
-            name = f"verifier {short_address(account)}"
-            if seen is not None and seen.status.state == "refused":
-                obstacles.append(f"{name} has given up the job ({shorten_reason(seen.status.reason)})")
-            elif seen is None or seen.age > contact_seconds:
-                obstacles.append(f"{name} is out of contact")
-            elif seen.status.state == "queued" and sample.is_closed:
-                obstacles.append(f"{name} has queued the job ({shorten_reason(seen.status.reason)})")
-    num_absent = len(obstacles) - num_unable
-    # A verdict does not name its sender, who may be among the absent verifiers.
-    if max(num_unable, num_absent) <= num_spare and not is_overdue(job, sample):
-        return None
-    return ", and ".join(obstacles[:2]) or f"the verifiers have not settled sample {sample.number} in time"
+        verifier = find_verifier_status(job, statuses)
+        if verifier is not None and verifier.status.state == "refused":
+            return f"{name} has given up the job ({shorten_reason(verifier.status.reason)})"
+        if verifier is None or verifier.age > contact_seconds:
+            return f"{name} is out of contact"
+    if is_overdue(job, position) or job.seconds_without_settlement > OVERDUE_SECONDS:
+        return f"{name} has not settled it in time"
+    return None
 
 
-def _estimate_wait(job: Job, sample: Sample) -> float:
-    """Return the seconds until an open sample is closed and replayed, at the job's mean pace."""
-    elapsed = max(1, job.time - job.accepted_at)
-    step_seconds = elapsed / max(1, job.recorded_steps)
-    round_seconds = elapsed / max(1, job.rounds - 1)
-    steps_left = sample.opened_steps + job.terms.steps / SAMPLES_PER_JOB - job.recorded_steps
-    until_ripe = min(steps_left * step_seconds, sample.opened_at + MAX_SAMPLE_SECONDS - job.time)
+def _estimate_longest_wait(job: Job, position: Position) -> float:
+    """Return the seconds until a pay period is due by its age or the job's end, at the job's mean pace.
+
+    It is often due sooner by its length, but that depends on the job file, which the chain does not have.
+    """
+    if all(lease.worker != position.worker for lease in job.holders.values()):
+        return 0
+    step_seconds = max(1, job.time - job.accepted_at) / max(1, job.recorded_steps)
     until_end = (job.terms.steps - job.recorded_steps) * step_seconds
-    # The older samples are closed and replayed first. At worst they all become ripe together with this one.
-    place = sample.number - job.payroll.closed_samples
-    queue_rounds = place / max(1, job.terms.samples_per_record)
-    return max(0, min(until_ripe, until_end)) + (queue_rounds + 1) * round_seconds
+    return min(until_end, position.held_since + MAX_PERIOD_SECONDS - job.time)

@@ -26,12 +26,12 @@ JobEventKind = Literal[
     "slashed",
     "closed",
     "refunded",
-    "sample_passed",
-    "sample_failed",
-    "sample_spoiled",
-    "sample_damaged",
-    "sample_returned",
-    "sample_granted",
+    "pay_passed",
+    "pay_failed",
+    "pay_spoiled",
+    "pay_damaged",
+    "pay_returned",
+    "pay_granted",
 ]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
 UnreleasedPay = Literal["held", "frozen", "burnt", "returned"]
@@ -44,8 +44,8 @@ class Event:
 
     Attributes:
         id: A sequence number in chain order, from 1.
-        amount: The budget of a posted job, the workers' pay in a round record or a sample, or the sum burnt,
-            slashed, refunded or paid.
+        amount: The budget of a posted job, the workers' pay in a round record or a settlement, or the sum
+            burnt, slashed, refunded or paid.
         steps: The steps that a worker's pay is for. For a round, the job's recorded steps so far.
         case: The id of the case, for a slash and its rewards.
     """
@@ -126,7 +126,7 @@ class Drop(JsonModel):
     """A worker's drop from a job. `job` is the job's number.
 
     Attributes:
-        reason: A verifier's sentence, or "" if the verifier's vote is no longer stored.
+        reason: The verifier's sentence, or "" if the round's message is not stored.
         amount: The burnt deposit, which may be 0. `burnt` is the same as text with the currency's symbol.
     """
 

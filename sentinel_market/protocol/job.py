@@ -4,7 +4,7 @@ The submitter writes a `JobSpec` and puts its digest on the chain. Workers and v
 `JobSpec.from_bytes`, so all of them have the same bytes. `JobSpec.round_kind` has the rules of its rounds.
 A *mixed* job names the portable class beside its native class. `JobSpec.by_class` has an ordinary job for each class.
 
-The file is public JSON. It holds no examples, no local paths and no money. Prices and verifiers are terms on the chain.
+The file is public JSON. It holds no examples, no local paths and no money. Prices and the verifier are on the chain.
 """
 
 from __future__ import annotations
@@ -48,18 +48,17 @@ Timeout = Annotated[int, Field(ge=1, le=86_400)]
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VerificationSection:
-    """The audit policy. In an audit, a verifier replays a worker's step and compares the digests.
+    """The audit policy. In an audit, the verifier replays a worker's step and compares the digests.
 
     Attributes:
-        audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
-        num_audits: With `sample` and one replica, the random audits of each slot by each verifier, on average. At most
-            a quarter of a slot's steps are drawn, and one more in each round. See `verification.draw`.
-        samples_per_record: In a swarm, the replays that fit a round. It equals `Terms.samples_per_record`.
+        audit: With `all`, the verifier audits every step. With `sample`, it draws steps at random.
+        num_audits: The random audits of each slot. A swarm's pay period is due once it has this fraction, one in
+            `num_audits`, of a slot's steps, and 0 turns that rule off. With one replica it is an average: at most a
+            quarter of the steps are drawn, and one more in each round. See `verification.draw`.
     """
 
     audit: AuditMode = "sample"
     num_audits: NumAudits = 20
-    samples_per_record: Annotated[int, Field(ge=1, le=4096, exclude_if=lambda count: count == 1)] = 1
 
 
 @with_config(STRICT)
@@ -73,8 +72,8 @@ class RoundsSection:
         steps: The steps in a whole round of a single replica. In a swarm, the steps that the median worker is expected
             to do in a round, which only estimates and prices use.
         seconds: After this time a round ends early, with the steps that have arrived. A swarm's workers aim to
-            deliver by then, and `verifier.steps.cuts` ends the round.
-        step_seconds: A worker may keep its verifiers waiting this long for each step.
+            deliver by then, and `verifier.rounds.swarm.is_past_deadline` ends the round.
+        step_seconds: A worker may keep the verifier waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
         record_seconds: A swarm's planned time from its last update to the next round, without the audits.
@@ -159,7 +158,7 @@ class JobSpec(TrainSpec):
             spec = _JOB_FILE.validate_json(data)
             problems = spec.find_contradictions() + spec._find_excess_times()
             if spec.training.bits == 32:
-                problems.append("bits is 32; verifiers can prove their audits only with 8, 4 or 2")
+                problems.append("bits is 32; the verifier can prove its audits only with 8, 4 or 2")
             if not problems and spec.to_bytes() != data:
                 problems = ["the job file is not in the form that this program writes"]
         except ValidationError as error:
@@ -278,7 +277,7 @@ class JobSpec(TrainSpec):
 
     @property
     def update_seconds(self) -> int:
-        """The time for which a worker may keep its verifiers waiting for an update, with all its local steps."""
+        """The time for which a worker may keep the verifier waiting for an update, with all its local steps."""
         rounds = self.rounds
         # A worker stops its local steps in time for the round's end. Three rounds leave room for a crowded link.
         return min(rounds.step_seconds * self.training.local_steps, rounds.step_seconds + 3 * rounds.seconds)
@@ -309,7 +308,7 @@ class JobSpec(TrainSpec):
 
     @property
     def audits_every_step(self) -> bool:
-        """Whether the verifiers replay every step."""
+        """Whether the verifier replays every step."""
         return self.verification.audit == "all"
 
     @property
@@ -341,10 +340,10 @@ class RoundKind(ABC):
     """Whether a new worker catches up and passes a qualifying step before a record puts it on the roster."""
     finishes_round_after_close: ClassVar[bool]
     """Whether workers finish the current round when the job is closed, because the last record pays for it."""
-    holds_pay: ClassVar[bool]
-    """Whether a record holds the pay until a sample has passed. If not, the audits precede the record."""
+    has_pay_periods: ClassVar[bool]
+    """Whether pay is held until its pay period has passed. If not, the audits precede the record and its settlement."""
     missed_percent: ClassVar[int]
-    """The steps that an honest worker may lose to cuts, as a percentage of its paid steps."""
+    """The steps that an honest worker may lose to deadlines, as a percentage of its paid steps."""
     starts_with_all_replicas: ClassVar[bool]
     """Whether the first round waits until all replicas are staffed, or the missing ones have had time to join."""
     replay_takes_a_round: ClassVar[bool]
@@ -376,7 +375,7 @@ class SoloKind(RoundKind):
     merges_updates = False
     qualifies_newcomers = False
     finishes_round_after_close = False
-    holds_pay = False
+    has_pay_periods = False
     missed_percent = 0
     starts_with_all_replicas = True
     replay_takes_a_round = False
@@ -400,7 +399,7 @@ class SwarmKind(RoundKind):
     merges_updates = True
     qualifies_newcomers = True
     finishes_round_after_close = True
-    holds_pay = True
+    has_pay_periods = True
     missed_percent = 5
 
     def round_steps(self) -> int:

@@ -1,6 +1,6 @@
 """The workers that add too little to a swarm, and are asked to leave it.
 
-Workers and verifiers both call `find_laggards` on the chain's records, so the request to leave needs no message.
+The workers and the verifier both call `find_laggards` on the chain's records, so the request to leave needs no message.
 """
 
 from __future__ import annotations

@@ -21,18 +21,6 @@ It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local ste
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
 
-# The limits of the own-rows cosine (`verification.own_rows`), for which a swarm with local steps pays its verifiers.
-MIN_COMPARED_UPDATES: Final = 4
-"""A round with fewer updates is not measured, because its medians would mean too little."""
-MAX_PROBED_UPDATES: Final = 8
-"""The gradients of this many updates' rows are computed in a round, however many replicas there are."""
-PROBED_SHARE: Final = 1 / 32
-"""Each of those gradients is computed on a sample, whose size is this share of the median update's rows."""
-MIN_PROBED_ROWS: Final = 4
-"""With fewer rows, one unusual row would flag an honest update."""
-PROBING_TIME_SHARE: Final = 1 / 10
-"""The share of a verifier's time that the metric may take. A slow verifier skips random rounds to stay within it."""
-
 
 class StorageCaps(JsonModel):
     """An operator's limits on one blob, on one job, and on the uploads before a job's acceptance."""

@@ -28,6 +28,7 @@ MAX_LISTING_BYTES: Final = 8192
 MAX_LISTINGS: Final = 1000
 MAX_PRIVATE_SUBMITTERS: Final = 32
 MAX_OPEN_JOBS: Final = 4096
+MAX_DEVICES: Final = 16
 MAX_ROUND_TRIP_MS: Final = 60_000
 _NAME_PATTERN: Final = r"^([A-Za-z0-9]([A-Za-z0-9 ._-]{0,30}[A-Za-z0-9])?)?$"
 _ADDRESS_LOOKALIKE: Final = re.compile(r"(?<![a-z0-9])[0o]x[0-9a-f]{2}|0x[0-9a-f]{4}", re.IGNORECASE)
@@ -56,6 +57,8 @@ class Machine(Hardware):
         max_downlink: The owner's limit on its download speed in bits per second, if there is one.
         round_trip_ms: The time of an empty request to the coordinator.
         classes: The compute classes whose jobs it serves, with its native class first.
+        num_devices: The devices on which a verifier replays at once. Its speeds and its GPU memory are those of one.
+            Devices that share each step count as one: those of a worker, and those with tensor parallelism.
     """
 
     disk_bytes: Bytes
@@ -63,6 +66,7 @@ class Machine(Hardware):
     max_downlink: Rate | None = None
     round_trip_ms: Annotated[int, Field(ge=0, le=MAX_ROUND_TRIP_MS)] = 0
     classes: Annotated[tuple[ComputeClass, ...], Field(max_length=4)] = ()
+    num_devices: Annotated[int, Field(ge=1, le=MAX_DEVICES)] = 1
 
     @field_validator("classes")
     @classmethod

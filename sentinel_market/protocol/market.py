@@ -1,4 +1,4 @@
-"""Jobs, records, settlements and reports as the contracts store them, and the digests that the contracts verify.
+"""Jobs, records and reports as the contracts store them, and the digests that the contracts verify.
 
 Digests and ids are 64 hex digits without a prefix, and addresses are checksummed. Amounts are in base units, and times
 are block timestamps in seconds.
@@ -15,7 +15,7 @@ from pydantic import Field, with_config
 
 from sentinel_market.engine.config.spec import STRICT, Digest
 from sentinel_market.protocol.job import RoundKind, SoloKind, SwarmKind
-from sentinel_market.protocol.settlement import NEVER, Outcome, Payroll
+from sentinel_market.protocol.settlement import NEVER, Payroll
 from sentinel_market.protocol.signing import keccak256
 
 MAX_SLOTS: Final = 4096
@@ -26,6 +26,9 @@ NO_CHECKPOINT: Final = "0" * 64
 Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]
 Uint16 = Annotated[int, Field(ge=0, lt=2**16)]
 Uint32 = Annotated[int, Field(ge=0, lt=2**32)]
+_LEASES_ABI: Final = "(uint16,uint32)[]"
+_WORK_ABI: Final = "(uint16,uint32,uint32,bytes32)[]"
+_RECORD_ABI: Final = f"(bytes32,bytes32,{_WORK_ABI},bytes32,{_LEASES_ABI},uint32[],{_LEASES_ABI},{_LEASES_ABI},bool)"
 
 
 @with_config(STRICT)
@@ -72,7 +75,7 @@ class Work:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class RoundRecord:
-    """The outcome of a round, signed by the verifiers. A job's first record is its acceptance.
+    """The outcome of a round, which the job's verifier sends to the chain. A job's first record is its acceptance.
 
     Attributes:
         parent: The digest of the job's previous record, or the job's id at first.
@@ -100,8 +103,14 @@ class RoundRecord:
         """The steps of all replicas in this record and the earlier records."""
         return sum(self.cursors)
 
+    def digest(self) -> str:
+        """Return the hash that `Market.closeRound` gives this record. The next record names it as its parent."""
+        from eth_abi.abi import encode  # The import is slow, and most processes never need it.
+
+        return keccak256(encode([_RECORD_ABI], [_to_tuples(self.to_struct())])).hex()
+
     def to_struct(self) -> dict[str, Any]:
-        """Return the Solidity struct `RoundRecord`. The verifiers sign it, and `Market.closeRound` takes it."""
+        """Return the Solidity struct `RoundRecord`."""
         return {
             "job": bytes.fromhex(self.job),
             "parent": bytes.fromhex(self.parent),
@@ -115,25 +124,11 @@ class RoundRecord:
         }
 
 
-@with_config(STRICT)
-@dataclass(frozen=True, kw_only=True)
-class Settlement:
-    """The verdict on a closed sample, signed by the verifiers. See `protocol.settlement`.
-
-    Attributes:
-        sample: The sample's number.
-        worker, steps: As in the sample. They keep the settlement from applying to another sample after a reorg.
-    """
-
-    job: Digest
-    sample: Uint32
-    worker: Address
-    steps: Annotated[int, Field(ge=0, lt=2**48)]
-    outcome: Outcome
-
-    def to_struct(self) -> dict[str, Any]:
-        """Return the Solidity struct `Settlement`."""
-        return asdict(self) | {"job": bytes.fromhex(self.job), "outcome": int(self.outcome)}
+def _to_tuples(value: Any) -> Any:
+    """Replace each struct in a value by the tuple of its members, as the ABI encoder takes it."""
+    if isinstance(value, dict):
+        return tuple(map(_to_tuples, value.values()))
+    return list(map(_to_tuples, value)) if isinstance(value, list) else value
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,16 +138,14 @@ class Terms:
     Attributes:
         job_file: The digest of the job file, which describes the training.
         steps: The steps of all replicas together.
-        threshold: How many verifiers must sign a round record.
         deadline: Slots can be claimed before this time.
-        samples_per_record: The most samples that a swarm's record closes for their age. See `protocol.settlement`.
-        verifier_price: Each verifier's pay for one step.
+        verifier_price: The verifier's pay for one step.
         price: A worker's pay for one step of one stage.
-        start_fee: Each verifier's pay for accepting the job.
+        start_fee: The verifier's pay for accepting the job.
         storage_fee: The coordinator's fee, paid out as the steps are recorded.
         stake: The stake that a lease reserves. A slash takes half as much.
         deposit: The part of that stake which a drop can burn.
-        verifiers: Their accounts, in ascending order.
+        verifier: The account that sends the job's records and settlements, and so is trusted with the budget.
         allowed_workers: The only accounts that may claim a slot. An empty tuple allows everybody.
     """
 
@@ -160,16 +153,14 @@ class Terms:
     stages: int
     replicas: int
     steps: int
-    threshold: int
     deadline: int
-    samples_per_record: int = 1
     verifier_price: int
     price: int
     start_fee: int
     storage_fee: int
     stake: int
     deposit: int
-    verifiers: tuple[str, ...]
+    verifier: str
     allowed_workers: tuple[str, ...] = ()
 
     @property
@@ -206,7 +197,7 @@ class Lease:
         key: The address that signs the lease's updates.
         ends_at: The lease is over from this time on.
         claimed_at: The start time.
-        earned: The price of its recorded steps. In a swarm, that pay is held until it is settled.
+        earned: The price of its recorded steps. That pay is held until it is settled.
         dropped: Whether a round record has dropped it.
         burnt: Whether the drop has burnt its deposit, because it was faulty or had no recorded step.
         slashed: Whether a report about this lease has slashed its account.
@@ -245,16 +236,16 @@ class Job:
 
     Attributes:
         number: The short number that commands and pages show. It counts from 1.
-        accepted_at: When its verifiers accepted it, or 0. No slot can be claimed before that.
+        accepted_at: When its verifier accepted it, or 0. No slot can be claimed before that.
         closes_at: Slots can be claimed before this time. Until the acceptance it is the end of the acceptance period.
             Then it is the deadline, or at most a day after the job was left without any worker.
         ends_at: Records are taken before this time.
-        lacks_verifiers: Whether the job has ended because fewer than its threshold of verifiers are still admitted.
+        lacks_verifier: Whether the job has ended because the network's owner has removed its verifier.
         claimed: Whether any slot was ever claimed.
         refunded: Whether the final refund is made. While pay is held or frozen, a refund can be repeated.
         refund: The sum of the refunds so far.
         budget: The submitter's payment into escrow.
-        paid: The workers' released and burnt pay, and the verifiers' earnings. The coordinator's fees come on top.
+        paid: The workers' released and burnt pay, and the verifier's earnings. The coordinator's fees come on top.
         recorded_steps: The steps in round records, of all replicas together.
         rounds: The number of round records.
         newest_record: The digest of the newest round record, or the job's id before the first.
@@ -272,7 +263,7 @@ class Job:
     accepted_at: int
     closes_at: int
     ends_at: int
-    lacks_verifiers: bool
+    lacks_verifier: bool
     claimed: bool
     refunded: bool
     refund: int = 0
@@ -288,7 +279,7 @@ class Job:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the verifiers have accepted the job with their first record."""
+        """Whether the verifier has accepted the job with its first record."""
         return self.rounds > 0
 
     @property
@@ -360,7 +351,7 @@ class Report:
 
     Attributes:
         key: The key of the accused lease. It ties the report to one worker if the chain is reorganized.
-        reporter: The account of one of the job's verifiers.
+        reporter: The account of the job's verifier.
         violation: The address of the step's replay key (see `verification.cases`), from `pad_address`.
         evidence: The digest of the `messages.EvidenceIndex`, which has the worker's messages and names their tensors.
     """
@@ -403,21 +394,10 @@ class Slash:
 
 @dataclass(frozen=True, kw_only=True)
 class Domain:
-    """The chain and the contracts for which records and reports are signed as EIP-712 typed data."""
+    """The chain and the court for which reports are signed as EIP-712 typed data."""
 
     chain_id: Annotated[int, Field(ge=0, lt=2**256)]
-    market: Address
     court: Address
-
-    def record_digest(self, record: RoundRecord) -> str:
-        """Return the EIP-712 digest that the verifiers sign. It equals `Market.recordDigest`."""
-        message = record.to_struct()
-        return hash_typed_data("Sentinel Market", self.chain_id, self.market, types=_RECORD_TYPES, message=message)
-
-    def settlement_digest(self, settlement: Settlement) -> str:
-        """Return the EIP-712 digest that the verifiers sign to settle a sample."""
-        message = settlement.to_struct()
-        return hash_typed_data("Sentinel Market", self.chain_id, self.market, types=_SETTLEMENT_TYPES, message=message)
 
     def report_digest(self, report: Report) -> str:
         """Return the EIP-712 digest that the reporter and the countersigners sign. It equals `Court.reportDigest`."""
@@ -439,24 +419,6 @@ def struct_members(**types: str) -> list[dict[str, str]]:
     return [{"name": name, "type": kind} for name, kind in types.items()]
 
 
-_RECORD_TYPES = {
-    "RoundRecord": struct_members(
-        job="bytes32",
-        parent="bytes32",
-        work="Work[]",
-        checkpoint="bytes32",
-        roster="LeaseId[]",
-        cursors="uint32[]",
-        dropped="LeaseId[]",
-        faulty="LeaseId[]",
-        last="bool",
-    ),
-    "Work": struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
-    "LeaseId": struct_members(slot="uint16", lease="uint32"),
-}
-_SETTLEMENT_TYPES = {
-    "Settlement": struct_members(job="bytes32", sample="uint32", worker="address", steps="uint48", outcome="uint8"),
-}
 _REPORT_TYPES = {
     "Report": struct_members(
         job="bytes32",
@@ -466,5 +428,5 @@ _REPORT_TYPES = {
         violation="bytes32",
         evidence="bytes32",
     ),
-    "LeaseId": _RECORD_TYPES["LeaseId"],
+    "LeaseId": struct_members(slot="uint16", lease="uint32"),
 }

@@ -1,11 +1,10 @@
-"""The signed messages that workers and verifiers exchange during a job.
+"""The signed messages that the workers and the verifier exchange during a job.
 
 Messages hold no tensors, only the digests of their blobs.
 
-    workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
-    verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, SettlementMessage, FindingMessage,
-                       ReportMessage, ValidationLossMessage, GenerationMessage
-    any other admitted verifier answers a report with a RulingMessage
+    workers send:          UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
+    the verifier sends:    RoundMessage, AuditMessage, ReportMessage, ValidationLossMessage, GenerationMessage
+    a judge, which is any other admitted verifier, answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
 millionths. `EvidenceIndex` is not a message, but a small JSON blob that names others.
@@ -15,7 +14,6 @@ from __future__ import annotations
 
 import operator
 import re
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Generic, Literal, TypeVar
@@ -33,7 +31,6 @@ from sentinel_market.protocol.market import (
     LeaseId,
     Report,
     RoundRecord,
-    Settlement,
     Uint16,
     Uint32,
 )
@@ -43,7 +40,7 @@ from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
-"""The size limit of a message. `costs.storage.find_storage_excess` refuses a job whose votes could exceed it."""
+"""The size limit of a message. `costs.storage.find_storage_excess` refuses a job whose messages could exceed it."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
@@ -55,6 +52,8 @@ _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 MAX_EMA_POINTS: Final = 48
+MAX_FINDINGS: Final = 16
+"""The most findings in the message of a round. With one for each slot, it could exceed `MAX_MESSAGE_BYTES`."""
 _MAX_MILLIONTHS: Final = 10**10
 _Millionths = Annotated[int, Field(ge=-_MAX_MILLIONTHS, le=_MAX_MILLIONTHS)]
 _Name = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,24}$")]
@@ -242,30 +241,8 @@ class EmaHistory(JsonModel):
     ]
 
 
-class CutMessage(_JobMessage):
-    """A verifier stops waiting for updates in the round after the record `parent`. See `verifier.steps.cuts`.
-
-    Attributes:
-        steps: The steps in that record.
-        feed: The id of the feed in which it has waited.
-    """
-
-    kind: Literal["cut"] = "cut"
-    parent: Digest
-    steps: Uint32
-    feed: Annotated[str, Field(pattern=r"^[0-9a-z]{0,32}$")]
-
-
-class AllClearMessage(_JobMessage):
-    """A verifier's audits have found no fault in the round after the record `parent`, up to the replicas' `cursors`."""
-
-    kind: Literal["all_clear"] = "all_clear"
-    parent: Digest
-    cursors: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS, fail_fast=True)]
-
-
 class Reason(JsonModel):
-    """Why a verifier drops a worker or ends a job. `details` has the finding or the error, for display only."""
+    """Why the verifier drops a worker or ends a job. `details` has the finding or the error, for display only."""
 
     cause: Cause
     details: PrintableText = ""
@@ -280,24 +257,47 @@ class Reason(JsonModel):
         return self.details.rstrip(".") or SENTENCES[self.cause]
 
 
-class VoteMessage(_JobMessage):
-    """A verifier votes for a round record (the result of a round), which it has computed itself.
+class Finding(JsonModel):
+    """Why the verifier has refused a step, as malformed or after an audit. It is for display only.
 
     Attributes:
-        signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
+        details: The values that the EMA check measured, or the rule that was broken.
+        reason: The result of the audit.
+        ema: The EMA check's values up to the refused step. None for a malformed or incomplete step, which gets no
+            EMA check.
+    """
+
+    accused: LeaseId
+    replica: Uint16
+    cursor: Uint32
+    trigger: Trigger
+    details: PrintableText
+    reason: PrintableText
+    ema: EmaHistory | None = None
+
+
+class RoundMessage(_JobMessage):
+    """The verifier explains a round's record. It sends the record to the chain once this message is in the feed.
+
+    A verifier that restarts in between may decide anew. So readers match `record` with the record on the chain.
+
+    Attributes:
         flagged: In a swarm, the replicas that the EMA check has flagged. With local steps, their audits come later.
         left_out: The paid replicas whose updates the merge has left out. The first has raised the loss most.
         drops: The reason for each worker in `record.dropped`.
+        findings: The refused step of each dropped worker that has one, up to `MAX_FINDINGS` of them.
         failure: The reason why the job cannot go on, if the record ends it early.
         ema: The EMA distances of the steps that the record pays. See `verification.ema_log.summarize_round`.
     """
 
-    kind: Literal["vote"] = "vote"
+    kind: Literal["round"] = "round"
     record: RoundRecord
-    signature: Signature
     flagged: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     left_out: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     drops: Annotated[tuple[Reason, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
+    findings: Annotated[
+        tuple[Finding, ...], Field(max_length=MAX_FINDINGS, fail_fast=True, exclude_if=operator.not_)
+    ] = ()
     failure: Annotated[Reason | None, _OMIT_NONE] = None
     ema: Annotated[tuple[EmaHistory, ...], Field(max_length=MAX_EMA_POINTS, fail_fast=True)] = ()
 
@@ -307,7 +307,7 @@ class VoteMessage(_JobMessage):
 
 
 class AuditMessage(_JobMessage):
-    """A verifier proves that it has replayed an update. See `verification.proofs`.
+    """The verifier proves that it has replayed an update. See `verification.proofs`.
 
     Attributes:
         verifier: The verifier's account.
@@ -322,66 +322,8 @@ class AuditMessage(_JobMessage):
     signature: Signature | None
 
 
-class SettlementMessage(_JobMessage):
-    """A swarm's verifier gives its verdict on a closed sample. See `verifier.audits.settlements`.
-
-    Attributes:
-        settlement: The verdict. The outcome `PENDING` says that this verifier cannot replay the sample.
-        signature: The signature of the settlement's EIP-712 digest, for the contract. Without it, the message only
-            tells the other verifiers the result of this verifier's own replay.
-        reason: Why the sample has not passed, for display.
-    """
-
-    kind: Literal["settlement"] = "settlement"
-    settlement: Settlement
-    signature: Signature | None
-    reason: PrintableText = ""
-
-
-class RecordedStep(StepEvidence):
-    """The evidence of a swarm's false step that is in a record.
-
-    Attributes:
-        round: The number of that record, counted from 1.
-        sample: The number of the sample that the step fails or spoils.
-    """
-
-    round: Uint32
-    sample: Uint32
-
-
-class FindingMessage(_JobMessage):
-    """A verifier has refused a step, as malformed or after an audit. The other verifiers then audit that step.
-
-    Attributes:
-        details: The values that the EMA check measured, or the rule that was broken.
-        reason: The result of the audit.
-        evidence: The digest of an `EvidenceIndex`, if the step is a violation and will be reported.
-        ema: The EMA check's values up to the refused step. None for a malformed or incomplete step, which gets no
-            EMA check.
-        recorded: The false step, if it was audited after its record. The other verifiers replay it from this evidence,
-            because the coordinator has deleted the blobs of its round.
-    """
-
-    kind: Literal["finding"] = "finding"
-    accused: LeaseId
-    run: Digest
-    replica: Uint16
-    cursor: Uint32
-    trigger: Trigger
-    details: PrintableText
-    reason: PrintableText
-    evidence: Digest | None
-    ema: EmaHistory | None = None
-    recorded: Annotated[RecordedStep | None, _OMIT_NONE] = None
-
-    @property
-    def blobs(self) -> tuple[str, ...]:
-        return () if self.evidence is None else (self.evidence,)
-
-
 class ValidationLossMessage(_JobMessage):
-    """A verifier has measured the validation loss of a recorded checkpoint, after `steps` steps of this job.
+    """The verifier has measured the validation loss of a recorded checkpoint, after `steps` steps of this job.
 
     If the job's last checkpoint gives NaN or Inf, `error` has the reason.
     A mixture also has the loss of each source, in `source_losses`.
@@ -411,24 +353,13 @@ def _from_millionths(value: int | None) -> float | None:
     return None if value is None else value / PPM
 
 
-def find_agreed_points(reports: Iterable[tuple[str, ValidationLossMessage]], threshold: int) -> list[ValidationPoint]:
-    """Return the evaluations that at least `threshold` verifiers agree on, in the order of their steps.
-
-    Honest verifiers of one compute class measure the same bits. Each report has the account of its verifier.
-    """
-    distinct_reports = dict.fromkeys(reports)  # A verifier that repeats its message counts once.
-    votes = Counter(message for _, message in distinct_reports)
-    agreed = {message.steps: message for message, count in votes.items() if count >= threshold}
-    return [agreed[steps].to_point() for steps in sorted(agreed)]
-
-
 GENERATION_PROMPTS: Final = ("The", "It was", "One day")
 """The prompts are fixed, because their completions are public and the validation rows are not."""
 MAX_COMPLETION_LENGTH: Final = 300
 
 
 class GenerationMessage(_JobMessage):
-    """A verifier has completed `GENERATION_PROMPTS` with the checkpoint after `steps` steps of a pool's job.
+    """The verifier has completed `GENERATION_PROMPTS` with the checkpoint after `steps` steps of a pool's job.
 
     The web page shows the completions. Nobody checks them, they may hold any character, and no decision uses them.
     """
@@ -442,11 +373,22 @@ class GenerationMessage(_JobMessage):
 
 
 class ReportMessage(_JobMessage):
-    """One of the job's verifiers reports a violation. `signature` signs the report's EIP-712 digest, for the court."""
+    """The job's verifier reports a violation.
+
+    Attributes:
+        signature: The signature of the report's EIP-712 digest, for the court.
+        finding: How the verifier has found the violation.
+    """
 
     kind: Literal["report"] = "report"
     report: Report
     signature: Signature
+    finding: Finding
+
+    @property
+    def findings(self) -> tuple[Finding, ...]:
+        """The report's finding, in the form of `RoundMessage.findings`."""
+        return (self.finding,)
 
     @property
     def blobs(self) -> tuple[str, ...]:
@@ -486,12 +428,8 @@ Message = (
     | TensorMessage
     | DivergedMessage
     | QualifyingStepMessage
-    | CutMessage
-    | AllClearMessage
-    | VoteMessage
+    | RoundMessage
     | AuditMessage
-    | SettlementMessage
-    | FindingMessage
     | ValidationLossMessage
     | GenerationMessage
     | ReportMessage
@@ -502,8 +440,8 @@ M = TypeVar("M", bound=Message)
 M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
-VERDICTS_TOPIC: Final = "verdicts"
-"""The topic of cuts, all-clears, votes, settlements, findings and validation losses."""
+ROUNDS_TOPIC: Final = "rounds"
+"""The topic of the messages about rounds, and of validation losses."""
 PROOFS_TOPIC: Final = "proofs"
 """The topic of the proofs of audits."""
 NEWCOMERS_TOPIC: Final = "newcomers"
@@ -539,7 +477,7 @@ def find_topic(message: Message, num_stages: int) -> str:
         return PROOFS_TOPIC
     if isinstance(message, GenerationMessage):
         return GENERATIONS_TOPIC
-    return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
+    return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else ROUNDS_TOPIC
 
 
 @dataclass(frozen=True)
@@ -555,11 +493,11 @@ class Signed(Generic[M_co]):
     envelope: Envelope = field(repr=False)
 
 
-def collect_drops(votes: Iterable[VoteMessage]) -> dict[LeaseId, Reason]:
-    """Return the reason for each drop that these votes name. A later vote overrides an earlier vote."""
+def collect_drops(messages: Iterable[RoundMessage]) -> dict[LeaseId, Reason]:
+    """Return the reason for each drop that these messages name. A later message overrides an earlier message."""
     drops: dict[LeaseId, Reason] = {}
-    for vote in votes:
-        drops.update(zip(vote.record.dropped, vote.drops, strict=False))
+    for message in messages:
+        drops.update(zip(message.record.dropped, message.drops, strict=False))
     return drops
 
 

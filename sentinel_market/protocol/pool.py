@@ -1,6 +1,6 @@
 """A *pool* as contracts/Pools.sol stores it. Its *backers* pay for the job of its *organizer*.
 
-If that job ends early, a *successor* can continue it with the remaining money.
+If that job leaves money for more steps, a *successor* can continue it.
 
 Pools and jobs have separate numbers, because a job gets its number only when it is posted. Amounts are in base units,
 and times are block timestamps in seconds.
@@ -18,6 +18,7 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.estimates.hardware import Bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms, hash_typed_data, struct_members
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_count
@@ -39,14 +40,6 @@ MAX_TITLE_LENGTH: Final = 100
 MAX_ABOUT_LENGTH: Final = 4000
 MODEL_REPO_PATTERN: Final = r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}/[A-Za-z0-9][A-Za-z0-9._-]{0,95})?$"
 """The page links to this name on the Hub. With a whole URL, an organizer could send backers' wallets anywhere."""
-BACKER_LIMITS: Final = (
-    "You trust the organizer for the data, which backers see only after the posting. Data that is nearly free to "
-    "compute passes every audit, and would pay the pledges to the organizer's own workers.",
-    "Whoever stakes an amount equal to the budget can block the run. You then get back what is unspent.",
-    "The organizer can restart the run up to four times, and each restart costs the start and storage fees again.",
-    "You get credit and open weights, and no ownership or revenue.",
-)
-"""What a backer is told before a pledge."""
 
 PoolState = Literal["funding", "full", "running", "interrupted", "ended", "expired"]
 
@@ -117,6 +110,8 @@ class Pool:
         noted_at: When the newest job's steps were last noted, to detect a stall. It is 0 before the first note.
         jobs: The accepted jobs, oldest first, and then the newest posted job if that is not accepted.
         time: The time of the block that was read.
+        lacks_money: Whether no successor can follow because the remaining money buys no step, even with the held and
+            frozen pay of the newest accepted job. Recorded steps may be false, so their number plays no part.
     """
 
     number: int
@@ -134,6 +129,7 @@ class Pool:
     has_refunded: bool
     jobs: tuple[Job, ...]
     time: int
+    lacks_money: bool = False
 
     @property
     def missing(self) -> int:
@@ -142,7 +138,7 @@ class Pool:
 
     @property
     def last_posted(self) -> Job | None:
-        """The newest job that was posted, if any. Its verifiers may have rejected it."""
+        """The newest job that was posted, if any. Its verifier may have rejected it."""
         return self.jobs[-1] if self.jobs else None
 
     @property
@@ -165,7 +161,7 @@ class Pool:
     def continuing_ends_at(self) -> int:
         """A successor can be posted before this time, which a settlement can move. It is 0 if none can follow now."""
         job = self.last_accepted
-        if job is None or not job.is_over or job.recorded_steps == job.terms.steps:
+        if job is None or not job.is_over or self.lacks_money:
             return 0
         if self.has_refunded or len(self.accepted_jobs) == MAX_JOBS:
             return 0
@@ -194,18 +190,17 @@ class Pool:
 
 @dataclass(frozen=True, kw_only=True)
 class Approval:
-    """What the network's owner signs to give a successor other verifiers or another stake.
+    """What the network's owner signs to give a successor another verifier or another stake.
 
     Attributes:
         pool: The pool's number.
         predecessor: The id of the pool's newest accepted job. The approval is void once another job is accepted.
-        verifiers, threshold, stake, deposit: As in the successor's terms.
+        verifier, stake, deposit: As in the successor's terms.
     """
 
     pool: int
     predecessor: str
-    verifiers: tuple[str, ...]
-    threshold: int
+    verifier: str
     stake: int
     deposit: int
 
@@ -215,8 +210,7 @@ class Approval:
         return cls(
             pool=pool.number,
             predecessor=_require_predecessor(pool).id,
-            verifiers=terms.verifiers,
-            threshold=terms.threshold,
+            verifier=terms.verifier,
             stake=terms.stake,
             deposit=terms.deposit,
         )
@@ -226,19 +220,18 @@ class Approval:
         members = struct_members(
             pool="uint64",
             predecessor="bytes32",
+            verifier="address",
             stake="uint96",
-            verifiers="address[]",
-            threshold="uint8",
             deposit="uint96",
         )
-        message = asdict(self) | {"predecessor": bytes.fromhex(self.predecessor), "verifiers": list(self.verifiers)}
+        message = asdict(self) | {"predecessor": bytes.fromhex(self.predecessor)}
         return hash_typed_data("Sentinel Pools", chain_id, contract, types={"Approval": members}, message=message)
 
 
 def needs_approval(pool: Pool, terms: Terms) -> bool:
     """Return whether a successor needs the owner's signature. Raises ConfigError if no job was accepted."""
     earlier = _require_predecessor(pool).terms
-    if (terms.verifiers, terms.threshold, terms.deposit) != (earlier.verifiers, earlier.threshold, earlier.deposit):
+    if (terms.verifier, terms.deposit) != (earlier.verifier, earlier.deposit):
         return True
     # The market caps the stake at a slot's pay, so a shorter job may lower the first job's stake that far.
     lowest_stake = min(pool.terms.stake, terms.slot_pay)
@@ -251,11 +244,27 @@ def _require_predecessor(pool: Pool) -> Job:
     return pool.last_accepted
 
 
+def list_backer_limits(pool: Pool) -> tuple[str, ...]:
+    """Return what a backer is told before a pledge."""
+    blocking_stake = pool.terms.stake * pool.terms.stages * pool.terms.replicas
+    percent = 100 * blocking_stake / pool.target
+    share = f"{percent:,.0f} %" if percent >= 1 else "under 1 %"
+    return (
+        "You trust the job's verifier with the budget. It alone records the steps and releases their pay.",
+        "You trust the organizer for the data, which backers see only after the posting. Data that is nearly free to "
+        "compute passes every audit, and would pay the pledges to the organizer's own workers.",
+        f"Whoever stakes {show_amount(blocking_stake)}, which is {share} of the budget, can take all slots and block "
+        "the run. You then get back what is unspent.",
+        "The organizer can restart the run up to four times, and each restart costs the start and storage fees again.",
+        "You get credit and open weights, and no ownership or revenue.",
+    )
+
+
 def describe_architecture(model: ModelSection) -> str:
     """Return a line such as "llama, 6 layers of width 256, 5.2M parameters". It is safe to print.
 
     The count leaves out adapters, norms, biases and learned positions. The sizes are the organizer's word until the
-    verifiers have accepted the job.
+    verifier has accepted the job.
     """
     family = model.settings.get("model_type")
     if not isinstance(family, str) or not re.fullmatch(r"[a-z0-9_-]{1,32}", family):

@@ -1,14 +1,13 @@
 """Round planning, and the record that ends a round.
 
-Workers and verifiers each call `plan_round` on the latest record (the parent) and get the same plan, so no scheduler is
-needed. Verifiers end the round with `build_roster` and `build_record`. A roster is ordered by replica, then by stage.
-`job.RoundKind` has what differs between a single replica and a swarm.
+The workers and the verifier each call `plan_round` on the latest record (the parent) and get the same plan, so no
+scheduler is needed. The verifier ends the round with `build_roster` and `build_record`. A roster is ordered by replica,
+then by stage. `job.RoundKind` has what differs between a single replica and a swarm.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,8 +27,6 @@ _AWAITED_AUDITS: Final = 8
 """Time limits allow for this many extra audits in a round, because draws and flags make their number vary."""
 _MAX_AUDIT_RATE: Final = 0.25
 """The highest probability that a single replica's step is drawn, unless the job audits every step."""
-_CHURN_SHARE: Final = 1 / 20
-"""Time limits allow for new accounts in this share of a swarm's slots in each round. Each may close a sample."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """The step time assumed for a worker that has reported no time. Any reported time is shorter."""
 
@@ -54,7 +51,7 @@ def max_unrecorded_seconds(spec: JobSpec) -> int:
 
 
 def max_stall_seconds(spec: JobSpec) -> int:
-    """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
+    """Return how long a worker stays in a job without a step or a payment, while the verifier checks a round."""
     rounds = spec.rounds
     seconds = spec.max_wait_seconds + rounds.record_seconds
     num_audits = _AWAITED_AUDITS
@@ -66,13 +63,9 @@ def max_stall_seconds(spec: JobSpec) -> int:
 
 
 def count_round_audits(spec: JobSpec) -> int:
-    """Return the audits for which a usual vote may wait, including one flagged or last audit of each stage."""
-    if spec.round_kind.holds_pay:
-        # A vote waits for the samples that one earlier record has closed, and for those beyond the limit.
-        num_replays = min(spec.verification.samples_per_record, spec.num_slots)
-        num_replays += math.ceil(_CHURN_SHARE * spec.num_slots)
-        if spec.audits_every_step:
-            num_replays += spec.parallelism.replicas
+    """Return the audits for which a usual record may wait, including one flagged or last audit of each stage."""
+    if spec.round_kind.has_pay_periods:
+        num_replays = spec.parallelism.replicas if spec.audits_every_step else 0
     else:
         num_replays = int(audit_rate(spec) * spec.rounds.steps)
     return spec.parallelism.stages * (1 + num_replays)
@@ -83,12 +76,6 @@ def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     drop_seconds = max(spec.rounds.timeout_seconds, contact_seconds)
     num_audits = _AWAITED_AUDITS + count_round_audits(spec)
     return spec.round_kind.max_training_seconds() + drop_seconds + num_audits * spec.rounds.audit_seconds
-
-
-def max_peer_wait_seconds(spec: JobSpec) -> int:
-    """Return how long a verifier waits in a round for the audits of a peer, which may be running behind."""
-    audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds + spec.rounds.record_seconds
-    return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,7 +135,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     """Return the plan of the round after a record. Before the first record, pass None and the job's id.
 
     Raises:
-        MalformedError: The record does not fit the job, so a threshold of its verifiers is faulty.
+        MalformedError: The record does not fit the job, so its verifier is faulty.
     """
     num_stages = spec.parallelism.stages
     num_replicas = spec.parallelism.replicas
@@ -241,12 +228,12 @@ def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
         or len(set(members)) != len(members)
         or has_member_in_wrong_stage
     ):
-        raise MalformedError("the verifiers' newest record does not fit the job; `sentinel job close` ends it")
+        raise MalformedError("the verifier's newest record does not fit the job; `sentinel job close` ends it")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaResult:
-    """The steps of a replica that a verifier has accepted, and the digest of each stage's newest accepted update."""
+    """The steps of a replica that the verifier has accepted, and the digest of each stage's newest accepted update."""
 
     plan: ReplicaPlan
     steps: int
@@ -295,7 +282,7 @@ def build_roster(
         cursors: The cursor of each replica in the record.
         compute_ms: The milliseconds that each worker takes for an update. Unlisted workers count as the slowest.
         paces: The result of `measure_paces`. With a single stage, workers are ranked by this, not by `compute_ms`.
-        late: The workers whose update has missed this round's cut. Late workers are sorted last.
+        late: The workers whose update has missed this round's deadline. Late workers are sorted last.
     """
     num_stages = spec.parallelism.stages
 
@@ -337,7 +324,7 @@ def build_record(
     faulty: Collection[LeaseId] = (),
     last: bool,
 ) -> RoundRecord:
-    """Return the record that pays these results. Verifiers that have accepted the same steps build the same record."""
+    """Return the record that pays these results."""
     work = []
     for result in results:
         if result.steps == 0:
@@ -358,16 +345,16 @@ def build_record(
 
 
 def audit_rate(spec: JobSpec) -> float:
-    """Return the probability that a verifier picks a given update for a random audit before its record."""
+    """Return the probability that the verifier picks a given update for a random audit before its record."""
     if spec.audits_every_step:
         return 1.0
-    if spec.round_kind.holds_pay:  # A swarm's samples are audited after their records.
+    if spec.round_kind.has_pay_periods:  # A swarm's pay periods are audited after their records.
         return 0.0
     return min(spec.verification.num_audits / spec.training.steps, _MAX_AUDIT_RATE)
 
 
 def audited_share(spec: JobSpec) -> float:
-    """Return the expected share of a single replica's steps that a verifier draws, with the last audit of each round.
+    """Return the expected share of a single replica's steps that the verifier draws, with the last audit of each round.
 
     Qualifying steps, flagged steps and the audits of rounds that end early come on top.
     """

@@ -1,8 +1,8 @@
-"""A swarm's held pay, and the settlements that release it, as the contracts store them.
+"""Held pay and its settlements, as the contracts count them.
 
-A record of a swarm pays nobody at once. It adds each account's steps to that account's open *sample*, for which each
-verifier keeps one random update in secret. Records *close* the samples in the order in which they were opened. The
-verifiers then replay their updates, and sign a *settlement*, which decides all the pay of the sample.
+A record pays nobody at once. It adds each account's steps to that account's *held* steps. The job's verifier then
+sends *settlements*, each of which decides the pay for some held steps. A single replica is audited before its record,
+and is settled right after it. In a swarm, each settlement decides one *pay period*: see `verification.periods`.
 
 Steps are counted for each stage here, so their pay is always `steps * Terms.price`.
 """
@@ -15,84 +15,51 @@ from typing import Final
 
 NEVER: Final = 2**40 - 1
 """The contracts' time of an event that is not scheduled."""
-SAMPLES_PER_JOB: Final = 10
-"""A sample is *ripe*, or ready to be closed, once the job has advanced by `Terms.steps` divided by this number."""
-MAX_SAMPLE_SECONDS: Final = 3 * 86_400
-"""A sample is also ripe at this age."""
-OPEN_SAMPLES_PER_SLOT: Final = 3
-"""A record always closes the oldest samples beyond this many for each slot."""
-MAX_RECORDS_BEHIND: Final = 4
-"""A verifier votes for record `n + MAX_RECORDS_BEHIND` only after replaying the samples that record `n` has closed."""
-AWAITED_REPLAYS: Final = 4
-"""After its own sample has passed, a verifier waits for its peers for the time of this many replays."""
+PERIODS_PER_SLOT: Final = 5
+"""A swarm's default `num_audits`. A pay period is then due when it has a fifth of the steps of one slot."""
+MAX_PERIOD_SECONDS: Final = 3 * 86_400
+"""A pay period is also due at this age."""
+OPEN_PERIODS_PER_SLOT: Final = 4
+"""With this many open pay periods for each slot, the verifier turns new accounts away."""
 
 
 class Outcome(IntEnum):
-    """What has become of a sample's pay. A settlement has one of the four values from `PASSED` to `DAMAGED`.
+    """The result of the replay behind a settlement.
 
     Attributes:
-        PENDING: The pay is *held*, and awaits its settlement.
         PASSED: The replay has matched, and the pay is *released* to the worker.
-        FAILED: The account's own step is false. The pay is *frozen*.
+        FAILED: The account's own step is false. The pay is *frozen*, until a slash *returns* it to the submitter.
         SPOILED: The first false stage of the pipeline was another account's. The pay is *burnt*.
-        DAMAGED: The step began from weights that fail `engine.steps.row_check`. The pay is frozen.
-        RETURNED: A slash or the network's owner has *returned* the pay to the submitter.
-        GRANTED: The network's owner has released the pay.
+        DAMAGED: True steps no longer train the model. The pay is frozen.
     """
 
-    PENDING = 0
-    PASSED = 1
-    FAILED = 2
-    SPOILED = 3
-    DAMAGED = 4
-    RETURNED = 5
-    GRANTED = 6
-
-
-UNDECIDED_OUTCOMES: Final = (Outcome.PENDING, Outcome.FAILED, Outcome.DAMAGED)
-"""The outcomes of held and frozen pay. No other outcome can change."""
+    PASSED = 0
+    FAILED = 1
+    SPOILED = 2
+    DAMAGED = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sample:
-    """All updates of one account in the records from `first_round` to `last_round`, which count from 1.
+class Settlement:
+    """The verifier's decision on some held steps of one account.
 
     Attributes:
-        number: A job's samples count from 1, in the order in which they are opened and closed.
-        worker: The account whose pay is held.
-        steps: The steps of all these updates.
-        last_round: The record that has closed the sample, or 0 while it is open. If the job's end has closed the
-            sample, this is the job's newest record.
-        opened_at: The time of its first record.
-        opened_steps: The job's recorded steps before its first record.
-        is_excess: Whether it was closed for being beyond `OPEN_SAMPLES_PER_SLOT`.
+        number: Each number applies once in a job, and numbers apply in any order.
+        steps: The steps to move. The contract moves at most those that are still held.
+        first_merged_round: The number of the first record that has merged any of these steps into the model, or 0.
+            It matters only if the outcome freezes the pay. Records count from 1.
     """
 
     number: int
     worker: str
     steps: int
-    first_round: int
-    last_round: int
-    opened_at: int
-    opened_steps: int
-    is_excess: bool
     outcome: Outcome
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the sample takes no more updates, so that it can be settled."""
-        return self.last_round != 0
-
-    def covers(self, worker: str, round_number: int) -> bool:
-        """Return whether the sample stands for an account's updates in the record with this number."""
-        if worker != self.worker or round_number < self.first_round:
-            return False
-        return not self.is_closed or round_number <= self.last_round
+    first_merged_round: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepTotals:
-    """Recorded steps, by the state of their pay. See `Outcome`. A single replica's steps are released at once."""
+    """Recorded steps, by the state of their pay. See `Outcome`."""
 
     held: int = 0
     released: int = 0
@@ -106,18 +73,18 @@ class Payroll:
     """The pay of all workers of a job.
 
     Attributes:
-        num_samples: The samples that were opened so far.
-        closed_samples: The samples up to this number are closed. After the job's end, all are.
-        next_closing_at: A record would close a sample from this time on. It is `NEVER` without an open sample.
-        settled_at: When held pay was last settled, slashed or decided by the owner, or 0.
+        settled_at: When held or frozen pay was last settled, slashed or decided by the owner, or 0.
+        highest_settlement: The highest number of a settlement that has applied, or 0.
+        false_updates: The settlements that have failed merged steps. Each stands for one failed replay.
+        first_suspect_round: The lowest `first_merged_round` of a failed or damaged settlement, or 0.
         damaged: Whether a settlement has had the outcome `DAMAGED`.
     """
 
     steps: StepTotals = StepTotals()
-    num_samples: int = 0
-    closed_samples: int = 0
-    next_closing_at: int = NEVER
     settled_at: int = 0
+    highest_settlement: int = 0
+    false_updates: int = 0
+    first_suspect_round: int = 0
     damaged: bool = False
 
 
@@ -128,7 +95,8 @@ class Position:
     Attributes:
         reserved: The stake that the job reserves now, in base units. A slash takes half of it.
         reserved_until: The time at which that stake is free. It is `NEVER` while the account has held pay.
-        newest_sample: The number of the account's newest sample, or 0.
+        held_since: When its held pay began, or was last settled in part. It is 0 without held pay.
+        passes: The settlements that have released some of its pay.
     """
 
     job: str
@@ -136,5 +104,6 @@ class Position:
     steps: StepTotals
     reserved: int
     reserved_until: int
-    newest_sample: int
+    held_since: int
+    passes: int
     slashed: bool

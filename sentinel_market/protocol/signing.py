@@ -8,7 +8,6 @@ more slowly. Verifiers must accept the same signatures with both, so this module
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -19,9 +18,6 @@ from eth_keys.exceptions import BadSignature
 from eth_utils import address as eth_address
 
 from sentinel_market.utils.errors import ConfigError, MalformedError
-
-SigningKeys = Sequence[Collection[str]]
-"""For each verifier of a job, in the contract's order, the addresses that may sign for it."""
 
 CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 
@@ -124,17 +120,3 @@ def is_signed_by(address: str, digest: str, signature: str) -> bool:
         return recover(bytes.fromhex(digest), bytes.fromhex(signature)) == address
     except MalformedError:
         return False
-
-
-def collect_signatures(members: SigningKeys, digest: str, candidates: Iterable[tuple[str, str]]) -> list[bytes]:
-    """Return one entry for each member, as the contracts take them: its valid signature of the digest, or `b""`.
-
-    Args:
-        candidates: Untrusted pairs of an address and a signature in hex. Invalid ones are ignored.
-    """
-    valid = {address: signature for address, signature in candidates if is_signed_by(address, digest, signature)}
-    entries = []
-    for keys in members:
-        signatures = [valid[key] for key in keys if key in valid]
-        entries.append(bytes.fromhex(signatures[0]) if signatures else b"")
-    return entries

@@ -27,12 +27,12 @@ RENEWALS_PER_CONTACT_PERIOD: Final = 6
 State = Literal["checking", "refused", "accepted", "queued", "preparing", "working", "starved", "suspended", "skipping"]
 """A participant's state in a job.
 
-- checking, refused: A verifier is deciding whether to accept the job, or will not.
-- accepted: A verifier has voted to accept it, and waits for a complete replica of workers.
-- queued: A verifier has no room for the job yet, which is nobody's fault.
+- checking, refused: The verifier is deciding whether to accept the job, or will not.
+- accepted: The verifier accepts the job, and waits for a complete replica of workers.
+- queued: The verifier has no room for the job yet, which is nobody's fault.
 - preparing: It is loading the model or the data.
 - working: It trains or verifies, or is ready to.
-- starved, suspended: A verifier waits for the submitter's data. Workers leave a suspended job.
+- starved, suspended: The verifier waits for the submitter's data. Workers leave a suspended job.
 - skipping: A worker does not take the job, or has left it.
 """
 
@@ -42,7 +42,7 @@ class Awaited(JsonModel):
 
     Attributes:
         seconds: The time spent waiting for the worker's next message.
-        seconds_left: The time until the verifier votes to drop the worker, if nothing arrives.
+        seconds_left: The time until the verifier drops the worker, if nothing arrives.
     """
 
     worker: LeaseId
@@ -51,13 +51,19 @@ class Awaited(JsonModel):
 
 
 class Status(JsonModel):
-    """A participant's self-reported state. `reason` explains a refusal, a queue, a skip or an unsent record."""
+    """A participant's self-reported state.
+
+    Attributes:
+        reason: The explanation of a refusal, a queue, a skip or an unsent record.
+        turned_away: The new leases that the verifier asks to leave, because too many pay periods are open.
+    """
 
     role: Literal["worker", "verifier"]
     account: Address
     state: State
     reason: PrintableText = ""
     awaited: Annotated[tuple[Awaited, ...], Field(max_length=MAX_AWAITED, fail_fast=True)] = ()
+    turned_away: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
 
 
 class SeenStatus(JsonModel):

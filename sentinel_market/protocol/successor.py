@@ -1,7 +1,7 @@
 """The rule that a *successor*, a later job of a pool, is the same run as the pool's first job.
 
 The organizer chooses only a recorded checkpoint and a learning rate, and the pool's money decides the steps.
-`derive_successor` turns these into the job file. Verifiers derive it again, and compare the bytes.
+`derive_successor` turns these into the job file. The verifier derives it again, and compares the bytes.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from pydantic import ConfigDict
@@ -12,14 +12,16 @@ from sentinel_market.protocol.market import Job, Uint32
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.protocol.settlement import Payroll
 from sentinel_market.utils.blobs import JsonModel
+from sentinel_market.utils.text import format_count
 
-VerdictState = Literal["running", "settling", "success", "damaged", "unfinished", "unreleased"]
+VerdictState = Literal["running", "settling", "success", "tainted", "damaged", "unfinished", "unreleased"]
 """A job's state. The last three are failures.
 
 - running: It still takes records.
 - settling: All its steps are recorded, and some pay is still held.
 - success: It is settled and undamaged, and the pay of over half of its steps was released.
-- damaged: A settlement or a vote says that true steps no longer train its model.
+- tainted: It would be a success, but a worker has failed a replay, and steps of its failed pay are in the model.
+- damaged: A settlement says that true steps no longer train its model.
 - unfinished: It has ended before its last step.
 - unreleased: It is settled, and the pay of at most half of its recorded steps was released.
 """
@@ -34,7 +36,7 @@ class Verdict:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the job is known to be no success."""
+        """Whether the job is known to have failed. A tainted job has not."""
         return self.state in {"damaged", "unfinished", "unreleased"}
 
     @property
@@ -46,26 +48,23 @@ class Verdict:
         """Return the state and the reason, in lower case and without a full stop."""
         if self.state == "success":
             return f"a success, because {self.reason}"
+        if self.state == "tainted":
+            return f"finished but tainted, because {self.reason}"
         return f"{'no success' if self.has_failed else 'not settled yet'}, because {self.reason}"
 
 
 class ShownVerdict(JsonModel):
-    """The part of a job's public view that `sentinel job show` prints, since it has no key to read the votes."""
+    """The part of a job's public view that `sentinel job show` prints, since it has no key to read the feed."""
 
     model_config = ConfigDict(extra="ignore")
-    verdict: Verdict
     best_steps: Uint32 | None = None
+    left_out_steps: Uint32 = 0
 
 
-def judge_job(job: Job, *, voted_damaged: bool) -> Verdict:
-    """Return the verdict on a job. A success counts only from the last settlement.
-
-    Args:
-        voted_damaged: Whether any verifier's vote for the job's last record has a failure with `Cause.DAMAGED`. Such a
-            vote can come long after that record, but precedes the last settlement. So read the votes after the job.
-    """
+def judge_job(job: Job) -> Verdict:
+    """Return the verdict on a job, from the chain alone. A success counts only from the last settlement."""
     return judge_payroll(
-        replace(job.payroll, damaged=job.payroll.damaged or voted_damaged),
+        job.payroll,
         planned_steps=job.terms.steps,
         recorded_steps=job.recorded_steps,
         stages=job.terms.stages,
@@ -90,4 +89,46 @@ def judge_payroll(payroll: Payroll, *, planned_steps: int, recorded_steps: int, 
         return Verdict(state="unfinished", reason=f"it ended after {progress}")
     if steps.held:
         return Verdict(state="settling", reason=f"the pay for {steps.held:,} of {whole} awaits its audits")
+    if payroll.false_updates:
+        return Verdict(state="tainted", reason=describe_false_updates(payroll.false_updates))
     return Verdict(state="success", reason=f"the pay for {steps.released:,} of {whole} was released")
+
+
+def judge_run(verdict: Verdict, inherited_false_updates: int) -> Verdict:
+    """Return a successor's verdict, given the false updates of the earlier jobs from which its model descends."""
+    if verdict.state != "success" or not inherited_false_updates:
+        return verdict
+    return Verdict(state="tainted", reason=f"{describe_false_updates(inherited_false_updates)} earlier in its run")
+
+
+def is_trusted(payroll: Payroll, record: int) -> bool:
+    """Return whether the checkpoint of the record with this number precedes all failed and damaged pay periods."""
+    if not payroll.first_suspect_round:
+        return True
+    # A damaged period's first update began from the checkpoint of the record before its own.
+    return record < payroll.first_suspect_round - payroll.damaged
+
+
+def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int) -> list[str]:
+    """Return the sentences about a model's false and left-out updates, which the command, page and model card show.
+
+    Args:
+        left_out_steps: The recorded steps that the loss check has left out of the merge.
+        trusted_steps: The steps of the last kept checkpoint that `is_trusted`, or 0 for the job's start.
+    """
+    sentences = []
+    if payroll.false_updates:
+        checkpoint = f"the one after step {trusted_steps:,}" if trusted_steps else "the one that the job started from"
+        sentences.append(
+            f"{describe_false_updates(payroll.false_updates)}, so the model may hold more false updates. "
+            f"The last kept checkpoint before the first failed pay period is {checkpoint}."
+        )
+    if left_out_steps:
+        sentences.append(f"The loss check left {format_count(left_out_steps, 'recorded step')} out of the model.")
+    return sentences
+
+
+def describe_false_updates(count: int) -> str:
+    """Return words such as "2 recorded updates failed their replays"."""
+    replays = "its replay" if count == 1 else "their replays"
+    return f"{format_count(count, 'recorded update')} failed {replays}"

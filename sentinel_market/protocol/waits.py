@@ -61,7 +61,7 @@ def find_progress_time(record_times: Sequence[int]) -> int:
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
     """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
-    No record is due before a replica is complete. The first roster then has an hour, because the verifiers may have to
+    No record is due before a replica is complete. The first roster then has an hour, because the verifier may have to
     queue the job and download its model. A swarm with local steps owes no record while it lacks `min_replicas` workers.
 
     Args:
@@ -130,11 +130,9 @@ def explain_wait(
         ]
         if reasons == [None] and any(slot.vacant for slot in job.slots):
             skips = tuple(_describe_skips(job, statuses))
-        verifiers = verifier_statuses(job, statuses).values()
-        unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
-        # Any verifier can send a record, so a verifier's trouble shows only if all report trouble, or in a stall.
-        if stalled or len(unable) == len(verifiers):
-            reasons += [f"Verifier {short_address(seen.status.account)} says: {_reason(seen)}." for seen in unable]
+        verifier = find_verifier_status(job, statuses)
+        if verifier is not None and verifier.status.reason and verifier.status.state in ("accepted", "working"):
+            reasons.append(f"Verifier {short_address(job.terms.verifier)} says: {_reason(verifier)}.")
     text = " ".join(filter(None, reasons))
     if stalled:
         text = f"The job is stalled: its next record is overdue. {text or 'No party gives a reason.'}"
@@ -160,31 +158,26 @@ def describe_wait(
     """
     if job.has_ended:
         return None
-    verifiers = verifier_statuses(job, statuses)
+    verifier = find_verifier_status(job, statuses)
     if not job.is_accepted:
-        return _describe_acceptance(job, verifiers, contact_seconds)
+        return _describe_acceptance(job, verifier, contact_seconds)
     if job.is_closed:
         return f"The job is closed. It ends with its last record, or {_within(job.ends_at - job.time)}."
-    # A verifier is shown as absent after half a contact period, so that users are warned before workers leave.
-    present = {account: seen for account, seen in verifiers.items() if 2 * seen.age <= contact_seconds}
-    serving = {account: seen for account, seen in present.items() if seen.status.state != "refused"}
     is_staffed = min(workers_by_stage(job)) >= min_replicas
-    is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
-    if len(serving) < job.terms.threshold and is_absence_blocking:
-        return _describe_absence(
-            job, verifiers, serving, timeout=verifier_timeout_seconds(round_seconds, contact_seconds)
-        )
+    # The verifier is shown as absent after half a contact period, so that users are warned before workers leave.
+    is_absent = verifier is None or verifier.status.state == "refused" or 2 * verifier.age > contact_seconds
+    if is_absent and (is_staffed or verifier_silence(job, statuses) > contact_seconds):
+        return _describe_absence(job, verifier, timeout=verifier_timeout_seconds(round_seconds, contact_seconds))
     if awaits_submitter(job, statuses, contact_seconds):
         return (
             f"Waiting for the submitter's data. Keep `sentinel job watch {job.number}` running on the machine that "
             "posted the job. Otherwise its workers leave, and it closes within a day after that."
         )
-    if not is_staffed:
+    if verifier is None or not is_staffed:
         return _describe_vacancy(job, statuses, min_replicas)
-    unready = [seen for seen in serving.values() if seen.status.state != "working"]
-    if len(serving) - len(unready) < job.terms.threshold:
-        return _describe_unready(unready)
-    awaited = [entry for seen in serving.values() for entry in seen.status.awaited]
+    if verifier.status.state != "working":
+        return _describe_unready(verifier)
+    awaited = list(verifier.status.awaited)
     if job.terms.round_kind.qualifies_newcomers:
         if job.rounds <= 1:
             return "Waiting for the workers to qualify for the first round."
@@ -200,11 +193,10 @@ def describe_wait(
     return None
 
 
-def verifier_statuses(job: Job, statuses: Iterable[SeenStatus]) -> dict[str, SeenStatus]:
-    """Return the newest status of each of the job's verifiers, by account. Silent verifiers are left out."""
-    oldest_first = sorted(statuses, key=lambda seen: -seen.age)
-    newest = {seen.status.account: seen for seen in oldest_first if seen.status.role == "verifier"}
-    return {account: newest[account] for account in job.terms.verifiers if account in newest}
+def find_verifier_status(job: Job, statuses: Iterable[SeenStatus]) -> SeenStatus | None:
+    """Return the newest status of the job's verifier, or None if it has sent none."""
+    own = [seen for seen in statuses if seen.status.role == "verifier" and seen.status.account == job.terms.verifier]
+    return min(own, key=lambda seen: seen.age, default=None)
 
 
 def find_worker_status(statuses: Iterable[SeenStatus], key: str) -> SeenStatus | None:
@@ -215,29 +207,33 @@ def find_worker_status(statuses: Iterable[SeenStatus], key: str) -> SeenStatus |
 def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> list[SeenStatus]:
     """Return the statuses that the worker with this key needs. The result does not grow with the job's slots.
 
-    These are the statuses of that worker, of the verifiers, and of the workers that skip the job. Each verifier's list
-    of awaited workers is cut to the worker that is closest to a drop, and that worker's status is included too.
+    These are the statuses of that worker, of the verifier, and of the workers that skip the job. Of the leases that the
+    verifier turns away, only the worker's own are left. Of the awaited workers, only the one that is closest to a drop
+    is left, and its status is included too.
     """
-    verifiers = []
+    selected = []
     keys = {key}
-    for seen in verifier_statuses(job, statuses).values():
-        awaited = tuple(sorted(seen.status.awaited, key=lambda entry: entry.seconds_left)[:1])
-        status = seen.status.model_copy(update={"awaited": awaited})
-        verifiers.append(seen.model_copy(update={"status": status}))
+    verifier = find_verifier_status(job, statuses)
+    if verifier is not None:
+        own_leases = {lease.id for lease in job.holders.values() if lease.key == key}
+        turned_away = tuple(lease for lease in verifier.status.turned_away if lease in own_leases)
+        awaited = tuple(sorted(verifier.status.awaited, key=lambda entry: entry.seconds_left)[:1])
+        status = verifier.status.model_copy(update={"awaited": awaited, "turned_away": turned_away})
+        selected.append(verifier.model_copy(update={"status": status}))
         for entry in awaited:
             newest = job.slots[entry.worker.slot].newest if job.has_lease(entry.worker) else None
             if newest is not None:
                 keys.add(newest.key)
     workers = [seen for seen in statuses if seen.status.role == "worker"]
-    return verifiers + [seen for seen in workers if seen.key in keys or seen.status.state == "skipping"]
+    return selected + [seen for seen in workers if seen.key in keys or seen.status.state == "skipping"]
 
 
 def verifier_silence(job: Job, statuses: Iterable[SeenStatus]) -> int:
-    """Return the seconds since an accepted job last heard from enough verifiers to sign a record."""
-    ages = [seen.age for seen in verifier_statuses(job, statuses).values() if seen.status.state != "refused"]
-    if len(ages) < job.terms.threshold:
+    """Return the seconds since an accepted job last heard from its verifier. One that has given up counts as silent."""
+    verifier = find_verifier_status(job, statuses)
+    if verifier is None or verifier.status.state == "refused":
         return job.time - job.accepted_at
-    return sorted(ages)[job.terms.threshold - 1]
+    return verifier.age
 
 
 def verifier_timeout_seconds(round_seconds: int, contact_seconds: int) -> int:
@@ -248,10 +244,9 @@ def verifier_timeout_seconds(round_seconds: int, contact_seconds: int) -> int:
 def awaits_submitter(
     job: Job, statuses: Iterable[SeenStatus], contact_seconds: int, states: Sequence[State] = ("starved", "suspended")
 ) -> bool:
-    """Return whether some verifiers wait for the submitter in one of `states`, and the rest are too few to sign."""
-    present = [seen for seen in verifier_statuses(job, statuses).values() if seen.age <= contact_seconds]
-    num_waiting = sum(seen.status.state in states for seen in present)
-    return num_waiting > 0 and len(present) - num_waiting < job.terms.threshold
+    """Return whether the verifier is in contact, and waits for the submitter in one of `states`."""
+    verifier = find_verifier_status(job, statuses)
+    return verifier is not None and verifier.age <= contact_seconds and verifier.status.state in states
 
 
 def workers_by_stage(job: Job) -> list[int]:
@@ -275,42 +270,30 @@ def shorten_reason(reason: str) -> str:
     return reason[:_MAX_REASON_LENGTH].rstrip(". ") or "it gives no reason"
 
 
-def _describe_acceptance(job: Job, verifiers: dict[str, SeenStatus], contact_seconds: int) -> str:
-    refusals = [seen for seen in verifiers.values() if seen.status.state == "refused"]
-    refused = [f"Verifier {short_address(seen.status.account)} refuses the job: {_reason(seen)}." for seen in refusals]
-    if len(job.terms.verifiers) - len(refusals) < job.terms.threshold:
-        return " ".join([*refused, "The job cannot start. Closing it costs none of its budget."])
-    awaited = []
-    for account in job.terms.verifiers:
-        seen = verifiers.get(account)
-        if seen is None or seen.status.state not in ("refused", "accepted"):
-            is_present = seen is not None and seen.age <= contact_seconds
-            awaited.append(f"verifier {short_address(account)} ({'checking' if is_present else 'no answer yet'})")
-    names = " and ".join(awaited) or "the verifiers"
-    waiting = f"Waiting for {names} to accept the job, so far {_for(job.time - job.posted_at)}."
+def _describe_acceptance(job: Job, verifier: SeenStatus | None, contact_seconds: int) -> str:
+    name = short_address(job.terms.verifier)
+    if verifier is not None and verifier.status.state == "refused":
+        refusal = f"Verifier {name} refuses the job: {_reason(verifier)}."
+        return f"{refusal} The job cannot start. Closing it costs none of its budget."
+    activity = "checking" if verifier is not None and verifier.age <= contact_seconds else "no answer yet"
+    waiting = f"Waiting for verifier {name} ({activity}) to accept the job, so far {_for(job.time - job.posted_at)}."
     outlook = f"Without acceptance {_within(job.closes_at - job.time)}, the job ends, and none of its budget is spent."
-    return " ".join([*refused, waiting, outlook])
+    return f"{waiting} {outlook}"
 
 
-def _describe_absence(
-    job: Job, verifiers: dict[str, SeenStatus], serving: dict[str, SeenStatus], *, timeout: int
-) -> str:
-    sentences = []
-    for account in job.terms.verifiers:
-        if account in serving:
-            continue
-        seen = verifiers.get(account)
-        if seen is not None and seen.status.state == "refused":
-            sentences.append(
-                f"Verifier {short_address(account)} has given up the job: {_reason(seen)}. "
-                "Its submitter can continue it with another verifier."
-            )
-        else:
-            seconds = job.time - job.accepted_at if seen is None else seen.age
-            sentences.append(f"Verifier {short_address(account)} has been out of contact {_for(seconds)}.")
+def _describe_absence(job: Job, verifier: SeenStatus | None, *, timeout: int) -> str:
+    name = short_address(job.terms.verifier)
     leaving = f"workers leave {_within(timeout)}" if job.holders else "no worker takes the job"
-    outlook = f"No step is recorded meanwhile, and {leaving}. Training resumes once enough verifiers are back."
-    return " ".join([*sentences, outlook])
+    if verifier is not None and verifier.status.state == "refused":
+        return (
+            f"Verifier {name} has given up the job: {_reason(verifier)}. No step is recorded, and {leaving}. "
+            "Its submitter can continue it with another verifier."
+        )
+    seconds = job.time - job.accepted_at if verifier is None else verifier.age
+    return (
+        f"Verifier {name} has been out of contact {_for(seconds)}. No step is recorded meanwhile, and {leaving}. "
+        "Training resumes once the verifier is back."
+    )
 
 
 def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: int) -> str:
@@ -339,18 +322,17 @@ def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
         yield f"{who_skips} the job: {retold}."
 
 
-def _describe_unready(unready: Sequence[SeenStatus]) -> str:
-    seen = min(unready, key=lambda seen: seen.status.state != "queued")  # Prefer a queued verifier.
-    verifier = f"verifier {short_address(seen.status.account)}"
-    if seen.status.state == "queued":
-        return f"Queued at {verifier}: {_reason(seen)}. Training starts when it has room."
-    return f"Waiting for {verifier} to load the model and the data. Then training starts."
+def _describe_unready(verifier: SeenStatus) -> str:
+    name = short_address(verifier.status.account)
+    if verifier.status.state == "queued":
+        return f"Queued at verifier {name}: {_reason(verifier)}. Training starts when it has room."
+    return f"Waiting for verifier {name} to load the model and the data. Then training starts."
 
 
 def _describe_awaited(
     job: Job, awaited: Awaited, statuses: Sequence[SeenStatus], contact_seconds: int, step_seconds: float
 ) -> str | None:
-    """Return a line about a worker that a verifier waits for, or None if a normal step takes this long."""
+    """Return a line about a worker that the verifier waits for, or None if a normal step takes this long."""
     slot = awaited.worker.slot
     lease = job.slots[slot].newest if slot < len(job.slots) else None
     if lease is None or lease.id != awaited.worker:
@@ -372,12 +354,12 @@ def _describe_awaited(
         activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
-    cut = ""
+    outlook = ""
     if job.terms.round_kind.merges_updates and lease.earned:
-        cut = " If another replica delivers, the round ends at its cut."
+        outlook = " If another replica delivers, the round ends at its deadline."
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
-        f"Unless it answers, it is dropped {deadline}, and its slot is offered again.{cut}"
+        f"Unless it answers, it is dropped {deadline}, and its slot is offered again.{outlook}"
     )
 
 

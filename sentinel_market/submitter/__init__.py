@@ -4,6 +4,7 @@
 2. `Client.post` pays for it, uploads its data (`transfers`), waits for its acceptance, and returns a `JobHandle`.
 3. `JobHandle.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
 4. `JobHandle.result` downloads the model (`pull`, `download`), and adds a `receipt` that `verify` checks.
+   `doubts` says which false updates the model has.
 
 With the option `crowdfund`, `Client.open_pool` comes before `post`. It returns a `PoolHandle`, with which backers pay
 (`backing`, `tokenizer`), and with which the organizer continues an interrupted run (`successor`, `approval`).

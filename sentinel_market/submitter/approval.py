@@ -1,32 +1,30 @@
-"""A successor's terms, and the signature with which the network's owner approves other verifiers or another stake.
+"""A successor's terms, and the signature with which the network's owner approves another verifier or another stake.
 
 The organizer and the owner each derive the terms from the chain, so only the signature passes between them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.pool import Approval, Pool, needs_approval
 from sentinel_market.protocol.signing import SigningKey, parse_address
-from sentinel_market.submitter.options import MAX_VERIFIERS
 from sentinel_market.utils.amounts import exact_amount, format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration
 
 
-def plan_successor_terms(chain: ChainClient, pool: Pool, *, verifiers: Sequence[str], stake: str | None) -> Terms:
+def plan_successor_terms(chain: ChainClient, pool: Pool, *, verifier: str | None, stake: str | None) -> Terms:
     """Return the terms that a pool's remaining money buys, without a job file. Their deadline counts from the posting.
 
     Args:
-        verifiers: Other verifiers than the predecessor's, if any. A majority of them must sign a record.
+        verifier: The account of another verifier than the predecessor's, if any.
         stake: Another stake than the first job's, as a decimal number in the network's currency.
 
     Raises:
-        ConfigError: The pool cannot be continued now, a verifier is not admitted, or the stake is out of range.
+        ConfigError: The pool cannot be continued now, the verifier is not admitted, or the stake is out of range.
     """
     job = pool.last_posted
     if job and job.is_closed and not job.is_over:
@@ -38,23 +36,20 @@ def plan_successor_terms(chain: ChainClient, pool: Pool, *, verifiers: Sequence[
             "see `sentinel job list --pools`"
         )
     terms = replace(pool.last_accepted.terms, job_file="", deadline=pool.terms.deadline, stake=pool.terms.stake)
-    accounts = tuple(sorted(set(map(parse_address, verifiers)), key=str.lower))
-    if len(accounts) > MAX_VERIFIERS:
-        raise ConfigError(f"--verifier names {len(accounts)} verifiers; name at most {MAX_VERIFIERS}")
-    if accounts and accounts != terms.verifiers:
-        terms = replace(terms, verifiers=accounts, threshold=len(accounts) // 2 + 1)
-    admitted = chain.registry.list_verifiers()
-    for account in terms.verifiers:
-        if account not in admitted:
-            raise ConfigError(
-                f"{account} is no admitted verifier; name one of `sentinel network verifiers` with --verifier"
-            )
-
-    money, steps = chain.pools.quote_successor(pool.number, len(terms.verifiers))
-    if not steps:
+    if verifier:
+        terms = replace(terms, verifier=parse_address(verifier))
+    if terms.verifier not in chain.registry.list_verifiers():
         raise ConfigError(
-            f"the remaining {show_amount(money)} of pool {pool.number} buys no step; open a new pool with --crowdfund"
+            f"{terms.verifier} is no admitted verifier; name one of `sentinel network verifiers` with --verifier"
         )
+
+    money, steps = chain.pools.quote_successor(pool.number)
+    if not steps:
+        way_out = "open a new pool with --crowdfund"
+        if pool.last_accepted.undecided_pay:
+            undecided = show_amount(pool.last_accepted.undecided_pay)
+            way_out = f"try again once a slash or the network's owner has returned the held or frozen {undecided}"
+        raise ConfigError(f"the remaining {show_amount(money)} of pool {pool.number} buys no step; {way_out}")
     terms = replace(terms, steps=steps)
     return replace(terms, stake=_choose_stake(terms, stake, min_stake=chain.deployment.min_stake))
 
@@ -66,8 +61,8 @@ def describe_approval(pool: Pool, terms: Terms) -> dict[str, str]:
     return {
         "pool": f"{pool.number}, organized by {pool.organizer}",
         "valid for": f"the successor of job {pool.last_accepted.number}",
-        "verifiers so far": f"{', '.join(before.verifiers)} ({before.threshold} must sign)",
-        "new verifiers": f"{', '.join(terms.verifiers)} ({terms.threshold} must sign)",
+        "verifier so far": before.verifier,
+        "new verifier": terms.verifier,
         "stake so far": exact_amount(before.stake),
         "new stake": exact_amount(terms.stake),
         "deposit": exact_amount(terms.deposit),
@@ -90,7 +85,7 @@ def parse_approval(pool: Pool, terms: Terms, text: str) -> bytes:
     """Return the signature for the contract to check. Raises ConfigError if it is malformed, or needed and missing."""
     if needs_approval(pool, terms) and not text:
         raise ConfigError(
-            "other verifiers or another stake need the network's owner; ask it to run `sentinel network approve "
+            "another verifier or another stake needs the network's owner; ask it to run `sentinel network approve "
             f"{pool.number} {format_approved_flags(terms)}`, and pass its signature with --approval"
         )
     try:
@@ -101,8 +96,7 @@ def parse_approval(pool: Pool, terms: Terms, text: str) -> bytes:
 
 def format_approved_flags(terms: Terms) -> str:
     """Return the flags with which the owner's and the organizer's commands arrive at the same terms."""
-    flags = [f"--verifier {account}" for account in terms.verifiers]
-    return " ".join([*flags, f"--stake {format_amount(terms.stake)}"])
+    return f"--verifier {terms.verifier} --stake {format_amount(terms.stake)}"
 
 
 def _choose_stake(terms: Terms, given: str | None, *, min_stake: int) -> int:

@@ -16,8 +16,8 @@ from sentinel_market.protocol.costs.review import (
     pool_needs_judges,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Proposal, describe_architecture
-from sentinel_market.submitter.books import acceptance_fees, describe_pool
+from sentinel_market.protocol.pool import STALL_SECONDS, Pool, Proposal, describe_architecture, list_backer_limits
+from sentinel_market.submitter.books import describe_pool
 from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls, format_count, format_duration, shorten
@@ -67,18 +67,18 @@ class PoolReview:
             f"{model.method}) from {start}, with {training.optimizer}, for {training.steps:,} steps of "
             f"{format_count(spec.step_size, 'sequence')} of up to {model.seq_len:,} tokens. It takes up to "
             f"{format_count(pool.terms.replicas, 'replica')} and {format_duration(pool.terms.deadline)}. "
-            f"Verifiers: {', '.join(pool.terms.verifiers)}.",
+            f"Verifier: {pool.terms.verifier}.",
             describe_pool(pool),
         ]
         if not pool.accepted_jobs:
-            facts.insert(1, "The model's sizes are the organizer's word until the verifiers accept the job.")
+            facts.insert(1, "The model's sizes are the organizer's word until the verifier accepts the job.")
         table = [f"{'':14}{'this job':>16}{'the network':>16}"]
         for price in self.prices:
             table.append(f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}")
         notes = [
             "The network's prices count the computation and the usual waits. Slower machines cost more. "
-            f"Once the job is accepted, start fees of {show_amount(acceptance_fees(pool.terms))} are never refunded.",
-            *BACKER_LIMITS,
+            f"Once the job is accepted, its start fee of {show_amount(pool.terms.start_fee)} is never refunded.",
+            *list_backer_limits(pool),
             *(f"WARNING: {warning}" for warning in self.warnings),
         ]
         parts = [[f"The organizer of pool {pool.number}, {pool.organizer}, says:", *quoted], map(_fill, facts), table]
@@ -102,7 +102,7 @@ class PoolReview:
             raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
         if pool_needs_judges(self.spec) and not self.can_slash:
             raise ConfigError(
-                f"the verifiers would refuse the swarm of pool {pool.number}, because this network does not slash in "
+                f"the verifier would refuse the swarm of pool {pool.number}, because this network does not slash in "
                 "its compute class; ask the organizer for a pool with another --compute-class"
             )
         fills_pool = amount >= pool.missing

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.network.chain.reverts import format_chain_time
-from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import MAX_JOBS, Pool
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.text import format_count, format_duration
@@ -20,13 +20,13 @@ class Books:
         budget: The submitter's payment. It is exactly the sum of the other amounts, without `returned`.
         released: The pay that workers have got.
         held: The pay that awaits its settlement.
-        frozen: The pay of failed and damaged samples. It awaits a slash, or the network's owner.
+        frozen: The pay of failed and damaged pay periods. It awaits a slash, or the network's owner.
         burnt: The pay of spoiled pipeline steps, which nobody gets.
         returned: The pay that has gone back to the submitter. It is a part of `refunded` and `unspent`.
-        verifiers: The verifiers' earnings, with their start fees.
+        verifier: The verifier's earnings, with its start fee.
         fees: The coordinator's fee, and the storage fee of the recorded steps.
         refunded: The sum of the refunds so far.
-        unspent: The rest in escrow. The fees and the verifiers' price of held and frozen pay are still in it.
+        unspent: The rest in escrow. The fees and the verifier's price of held and frozen pay are still in it.
     """
 
     budget: int
@@ -35,7 +35,7 @@ class Books:
     frozen: int
     burnt: int
     returned: int
-    verifiers: int
+    verifier: int
     fees: int
     refunded: int
     unspent: int
@@ -48,7 +48,7 @@ class Books:
     @property
     def is_balanced(self) -> bool:
         """Whether the amounts are possible ones, and add up to the budget."""
-        spent = self.released + self.burnt + self.verifiers + self.fees
+        spent = self.released + self.burnt + self.verifier + self.fees
         in_escrow = self.held + self.frozen + self.unspent
         is_in_range = all(0 <= amount < 2**256 for amount in vars(self).values())
         return is_in_range and spent + in_escrow + self.refunded == self.budget
@@ -69,8 +69,8 @@ def read_books(job: Job, fee_bps: int) -> Books:
     return Books(
         budget=job.budget,
         **pay,
-        # The verifiers' pay does not follow from the terms, because a removed verifier is no longer paid.
-        verifiers=job.paid - pay["released"] - pay["burnt"],
+        # The verifier's pay does not follow from the terms, because a removed verifier is no longer paid.
+        verifier=job.paid - pay["released"] - pay["burnt"],
         fees=spent - job.paid,
         refunded=job.refund,
         unspent=job.budget - spent - pay["held"] - pay["frozen"] - job.refund,
@@ -84,7 +84,7 @@ def sum_books(jobs: Sequence[Books], *, refunded: int = 0) -> Books:
     unspent. `refunded` is what the backers have taken.
     """
     spent = {}
-    for name in ("released", "held", "frozen", "burnt", "verifiers", "fees"):
+    for name in ("released", "held", "frozen", "burnt", "verifier", "fees"):
         spent[name] = sum(getattr(books, name) for books in jobs)
     returned = sum(books.returned for books in jobs)
     used = sum(spent.values()) + refunded
@@ -101,11 +101,6 @@ def describe_jobs(numbers: Sequence[int]) -> str:
     """Return words such as "job 3" or "jobs 3, 5 and 8"."""
     *earlier, last = map(str, numbers)
     return f"jobs {', '.join(earlier)} and {last}" if earlier else f"job {last}"
-
-
-def acceptance_fees(terms: Terms) -> int:
-    """Return the start fees, which the acceptance pays and which are not refunded."""
-    return terms.start_fee * len(terms.verifiers)
 
 
 def describe_refund(job: Job) -> str:
@@ -148,8 +143,13 @@ def describe_pool(pool: Pool) -> str:
         until = format_chain_time(pool.continuing_ends_at)
         if not job.is_settled:
             until = f"three days after its last settlement, and {until} at the latest"
+        end = (
+            "has ended early"
+            if job.recorded_steps < job.terms.steps
+            else "has ended, and may leave money for more steps"
+        )
         return (
-            f"Job {job.number} of pool {pool.number} has ended early. Its organizer can run "
+            f"Job {job.number} of pool {pool.number} {end}. Its organizer can run "
             f"`sentinel job continue {job.number}` until {until}. Otherwise {shares} from then on."
         )
     if pool.state == "ended":

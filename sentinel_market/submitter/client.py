@@ -326,7 +326,7 @@ class Client:
         return self.pool(number)
 
     def post(self, quote: Quote, *, wait: bool = True) -> JobHandle:
-        """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
+        """Pay the budget, upload the data, and wait until the verifier has accepted the job.
 
         It is safe to repeat after a crash. If the same request is paid already, this only finishes its upload.
 
@@ -344,7 +344,7 @@ class Client:
 
         Raises:
             ConfigError: The identity cannot pay, or it has paid for the same request already.
-            JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
+            JobRefusedError: The verifier did not accept the job. It is closed, and the whole budget is refunded.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or close the job.
         """
         _require_exact_quote(quote)

@@ -1,4 +1,4 @@
-"""Split a job's cost into workers, verifiers, gas and fees, for the quote and for the result."""
+"""Split a job's cost into workers, verifier, gas and fees, for the quote and for the result."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.network.chain.submitter import list_predecessors
-from sentinel_market.protocol.costs.fees import record_cost, samples_cost
+from sentinel_market.protocol.costs.fees import divide_up, record_cost, settling_cost
 from sentinel_market.protocol.market import Job, RoundRecord
 from sentinel_market.submitter.books import read_books
 from sentinel_market.submitter.history import JobHistory
@@ -22,15 +22,15 @@ class Cost:
         total: What the budget pays, which is exactly the sum of the parts. The gas of the submitter's own transactions
             is paid in the chain's coin, and is not included.
         workers: The workers' released and burnt pay. Held and frozen pay is no cost yet.
-        verifiers: The verifiers' pay with their start fees, less `gas`.
-        gas: The part of the verifiers' pay that covers the gas of records and settlements. It is not measured, but
+        verifier: The verifier's pay with its start fee, less `gas`.
+        gas: The part of the verifier's pay that covers the gas of records and settlements. It is not measured, but
             calculated from their size and number, at the gas price in the network's manifest.
         fees: The coordinator's fee and the storage fee.
     """
 
     total: int
     workers: int
-    verifiers: int
+    verifier: int
     gas: int
     fees: int
 
@@ -55,19 +55,16 @@ def read_cost(history: JobHistory) -> Cost:
 
 def _read_job_cost(history: JobHistory, job: Job, records: Sequence[RoundRecord]) -> Cost:
     books = read_books(job, history.chain.deployment.coordinator_fee_bps)
-    gas = samples_cost(job.payroll.num_samples, len(job.terms.verifiers), history.chain.network.gas_price)
+    gas_price = history.chain.network.gas_price
+    stages = job.terms.stages
+    gas = settling_cost(history.spec, gas_price, num_transactions=divide_up(job.payroll.highest_settlement, stages))
     for record in records:
-        gas += record_cost(
-            history.spec,
-            len(job.terms.verifiers),
-            history.chain.network.gas_price,
-            num_staffed=len(record.work) // job.terms.stages,
-        )
+        gas += record_cost(history.spec, gas_price, num_staffed=len(record.work) // stages)
     total = job.spent(history.chain.deployment.coordinator_fee_bps)
-    return split_cost(total, workers=books.released + books.burnt, verifiers=books.verifiers, gas=gas)
+    return split_cost(total, workers=books.released + books.burnt, verifier=books.verifier, gas=gas)
 
 
-def split_cost(total: int, *, workers: int, verifiers: int, gas: int) -> Cost:
-    """Take the gas out of the verifiers' pay. Any gas beyond that pay is their own loss, and no cost of the job."""
-    gas = min(gas, verifiers)
-    return Cost(total=total, workers=workers, verifiers=verifiers - gas, gas=gas, fees=total - workers - verifiers)
+def split_cost(total: int, *, workers: int, verifier: int, gas: int) -> Cost:
+    """Take the gas out of the verifier's pay. Any gas beyond that pay is its own loss, and no cost of the job."""
+    gas = min(gas, verifier)
+    return Cost(total=total, workers=workers, verifier=verifier - gas, gas=gas, fees=total - workers - verifier)

@@ -196,7 +196,7 @@ class _Layout(StageLayout):
 
 
 def _missing(history: JobHistory, name: str) -> BlobMissingError:
-    way_out = "try again while the job's verifiers run, because they upload what they still have"
+    way_out = "try again while the job's verifier runs, because it uploads what it still has"
     if not history.spec.rounds.keep_history:
         way_out += ", but earlier checkpoints and updates are kept only in a job with --keep-history"
     return BlobMissingError(f"the coordinator does not have {name} of job {history.job.number}; {way_out}")

@@ -8,7 +8,7 @@ has no record yet.
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,28 +18,33 @@ from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, 
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
+from sentinel_market.node.snapshot import read_signing_keys
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
     AuditMessage,
-    FindingMessage,
+    Finding,
     Message,
     Reason,
     ReportMessage,
+    RoundMessage,
     RulingMessage,
-    SettlementMessage,
     Signed,
     UpdateMessage,
     ValidationLossMessage,
-    VoteMessage,
     collect_drops,
-    find_agreed_points,
 )
-from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, is_saved, max_unrecorded_steps, plan_round
-from sentinel_market.protocol.settlement import UNDECIDED_OUTCOMES, Outcome, Payroll, Sample
-from sentinel_market.protocol.verdict import Verdict, judge_job
+from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
+from sentinel_market.protocol.settlement import Payroll, Position
+from sentinel_market.protocol.verdict import Verdict, judge_job, judge_run
 from sentinel_market.submitter.books import Books, read_books
+from sentinel_market.submitter.doubts import (
+    describe_job_doubts,
+    describe_tainted_predecessor,
+    list_tainted_predecessors,
+    list_trusted_records,
+)
 from sentinel_market.submitter.records import (
     RecordedRound,
     UnauditedSteps,
@@ -47,7 +52,6 @@ from sentinel_market.submitter.records import (
     read_metrics,
     read_recorded_metrics,
 )
-from sentinel_market.submitter.statement import sum_samples
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
@@ -55,22 +59,24 @@ from sentinel_market.verification.proofs import open_proof
 
 _MAX_READING_SECONDS: Final = 600
 _MAX_READS: Final = 3
-# A verifier votes again when it has accepted more steps, so several of its votes can wait for a record.
-_MAX_WAITING_VOTES: Final = 16
-_VERIFIER_MESSAGES: Final = (VoteMessage, SettlementMessage, FindingMessage, ValidationLossMessage, ReportMessage)
+# A verifier that restarts may decide a round anew, so several messages can wait for a record.
+_MAX_WAITING_MESSAGES: Final = 16
+_VERIFIER_MESSAGES: Final = (RoundMessage, ValidationLossMessage, ReportMessage)
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecordedVote:
-    """A verifier's vote for a record that is on the chain.
+class RoundNotes:
+    """What the verifier says about a record that is on the chain.
 
     Attributes:
         drops: The reason for each dropped worker.
         failure: The reason why the job cannot go on, or None.
+        left_out_steps: The recorded steps that the loss check has left out of the merge.
     """
 
     drops: dict[LeaseId, Reason]
     failure: Reason | None
+    left_out_steps: int
 
 
 class _RecordedRun(NamedTuple):
@@ -92,10 +98,11 @@ class JobHistory:
     Attributes:
         job: The job as the chain last showed it.
         rounds: The rounds that have a record, oldest first.
-        samples: A swarm's samples, with the outcome of each.
+        positions: The pay of each account, as of the last change of the job's payroll.
+        passes: The `Position.passes` of each account before the feed was last read. Their proofs are due.
         leases: Every lease so far, with the worker's account and signing key.
         classes: The job's compute classes that each lease states in its updates.
-        votes: The votes for the records on the chain, by the record's number and the verifier's account.
+        notes: The verifier's notes on the records, by the record's number.
         cases: The reports against the job's workers, with their rulings and slashes.
         metrics: The loss and the other metrics that the workers state, by position. A single
             replica's newest steps may not be recorded yet. A swarm has the mean of each round's merged updates.
@@ -114,19 +121,20 @@ class JobHistory:
     def _reset(self) -> None:
         """Start with nothing read from the chain or the feed."""
         self.rounds: list[RecordedRound] = []
-        self.samples: list[Sample] = []
-        self._payroll = Payroll()  # The payroll when the samples were read.
-        self._replay_errors: dict[int, dict[str, str]] = defaultdict(dict)  # by sample, and by verifier
+        self.positions: list[Position] = []
+        self.passes: dict[str, int] = {}
+        self._payroll = Payroll()  # The payroll when the positions were read.
+        self._tainted_predecessors: list[Job] | None = None
         self.leases: dict[LeaseId, Lease] = {}
         self.classes: dict[LeaseId, set[ComputeClass]] = defaultdict(set)
         self.metrics: dict[int, StepMetrics] = {}
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
-        self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
+        self._reports: dict[LeaseId, Signed[Message]] = {}  # by the accused
         self._case_ids: set[str] = set()
-        self._rulings: dict[tuple[str, str], Signed[Message]] = {}  # by (case, verifier)
-        # A verifier signs with its cold key, or with a hot key that acts for it. Replaced hot keys stay here.
-        self._verifier_keys = {account: {account} for account in self.job.terms.verifiers}
+        self._rulings: dict[tuple[str, str], Signed[Message]] = {}  # by (case, judge)
+        # The verifier signs with its cold key, or with a hot key that acts for it. Replaced hot keys stay here.
+        self._verifier_keys = {self.job.terms.verifier}
         self._feed_id = ""
         self._feed_position = 0
         self._round_of_parent: dict[str, RecordedRound] = {}
@@ -136,12 +144,12 @@ class JobHistory:
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
         # A cache with the metrics of each round. A late update invalidates all rounds since the start of its run.
         self._round_metrics: list[dict[int, StepMetrics]] = []
-        self._validation: dict[tuple[str, int], ValidationLossMessage] = {}  # by (verifier, steps)
-        self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
+        self._validation: dict[int, ValidationPoint] = {}  # by steps
+        self._findings: dict[LeaseId, Finding] = {}  # by the accused
         vars(self).pop("ledger", None)  # It is made at its first use, because it needs the job file.
         self._proofs: dict[object, tuple[AuditMessage, Signed[UpdateMessage]]] = {}
-        self.votes: dict[tuple[int, str], RecordedVote] = {}
-        self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
+        self.notes: dict[int, RoundNotes] = {}
+        self._waiting_messages: deque[RoundMessage] = deque(maxlen=_MAX_WAITING_MESSAGES)
 
     def refresh(self) -> None:
         """Read the new records and messages. The chain is read even if the coordinator is away.
@@ -149,22 +157,23 @@ class JobHistory:
         Raises:
             ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
         """
-        # Proofs and votes can arrive between the last page and the record or settlement that they belong to.
+        # Messages can arrive between the last page and the record or settlement that they belong to.
         for _ in range(_MAX_READS):
             self._read_feed()
             before = self._job_before_feed
             has_just_ended = self.job.rounds > before.rounds and self.job.has_ended
-            has_new_settlement = bool(self.samples) and self.job.payroll.steps.released != before.payroll.steps.released
-            if not has_just_ended and not has_new_settlement:
+            has_new_passes = self.job.terms.round_kind.has_pay_periods and self.passes != _count_passes(self.positions)
+            if not has_just_ended and not has_new_passes:
                 break
-        if self.samples and self.job.is_settled and not self._job_before_feed.is_settled:
-            self._read_feed()  # A verdict of success must not miss a vote.
+        if self._tainted_predecessors is None and self.rounds:
+            self._tainted_predecessors = list_tainted_predecessors(self.chain, self.coordinator, self.job, self.spec)
         self.metrics = self.metrics_until(len(self.rounds))
         for replica, cursors in self._open_steps():
             self.metrics |= read_metrics(replica, cursors, self._stated)
 
     def _read_feed(self) -> None:
         job_before_feed = self.job
+        passes_before_feed = _count_passes(self.positions)
         try:
             for page in read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
                 # The chain is read after the page, so it knows every lease and record that the page refers to.
@@ -176,6 +185,7 @@ class JobHistory:
             self._read_chain()
             raise
         self._job_before_feed = job_before_feed
+        self.passes = passes_before_feed
 
     @property
     def spec(self) -> JobSpec:
@@ -201,13 +211,12 @@ class JobHistory:
 
     @property
     def validation(self) -> list[ValidationPoint]:
-        """The evaluations of recorded checkpoints on which a threshold of verifiers agree, oldest first."""
-        reports = [(verifier, message) for (verifier, _), message in self._validation.items()]
-        return find_agreed_points(reports, self.job.terms.threshold)
+        """The evaluations of recorded checkpoints, oldest first."""
+        return [self._validation[steps] for steps in sorted(self._validation)]
 
     @property
-    def findings(self) -> list[FindingMessage]:
-        """The first finding of each verifier against each lease, in the order of the feed."""
+    def findings(self) -> list[Finding]:
+        """The first finding against each lease, oldest first."""
         return list(self._findings.values())
 
     @property
@@ -228,12 +237,12 @@ class JobHistory:
     @cached_property
     def ledger(self) -> AuditLedger:
         """The audits that the records call for, and the proofs so far."""
-        return AuditLedger(self.job.id, self.spec, self.job.terms.verifiers, self.job.terms.threshold)
+        return AuditLedger(self.job.id, self.spec)
 
     @property
     def due_records(self) -> int:
         """The number of records whose proofs were due before the feed was last read."""
-        return count_due_records(self.spec, self._job_before_feed)
+        return count_due_records(self._job_before_feed)
 
     @property
     def accounts(self) -> dict[LeaseId, str]:
@@ -246,25 +255,26 @@ class JobHistory:
         return read_books(self.job, self.chain.deployment.coordinator_fee_bps)
 
     @property
+    def tainted_predecessors(self) -> list[Job]:
+        """The earlier jobs of its pool whose false updates are in this job's model."""
+        return self._tainted_predecessors or []
+
+    @property
     def verdict(self) -> Verdict:
-        """Whether the job is a success."""
-        return judge_job(self.job, voted_damaged=_is_damage(self._failure))
+        """Whether the job is a success. The false updates of `tainted_predecessors` count too."""
+        inherited = sum(earlier.payroll.false_updates for earlier in self.tainted_predecessors)
+        return judge_run(judge_job(self.job), inherited)
 
     @property
-    def unreplayable(self) -> dict[Sample, str]:
-        """The held samples that too few verifiers can replay, each with one verifier's reason."""
-        num_spare = len(self.job.terms.verifiers) - self.job.terms.threshold
-        samples = {}
-        for sample in self.samples:
-            errors = self._replay_errors.get(sample.number, {})
-            if sample.outcome is Outcome.PENDING and len(errors) > num_spare:
-                samples[sample] = next(iter(errors.values()))
-        return samples
+    def trusted_records(self) -> list[int]:
+        """The numbers of the records whose checkpoints are kept, and precede all failed and damaged pay periods."""
+        best = find_best(self.validation)
+        return list_trusted_records(self.spec, self.job.payroll, self.records, best=best.checkpoint if best else "")
 
     @property
-    def audits(self) -> list[AuditTally]:
-        """The owed and the proven audits of each verifier."""
-        return self.ledger.tally(self.samples, self.accounts, due_records=self.due_records)
+    def audits(self) -> AuditTally:
+        """The verifier's owed and proven audits."""
+        return self.ledger.tally(self.passes, self.accounts, due_records=self.due_records)
 
     @property
     def proofs(self) -> list[tuple[AuditMessage, Signed[UpdateMessage]]]:
@@ -273,7 +283,7 @@ class JobHistory:
 
     @property
     def unaudited(self) -> list[UnauditedSteps]:
-        """For each worker that failed an audit, its recorded steps that fewer than a threshold of verifiers audited."""
+        """For each worker that failed an audit, its recorded steps without the proof of an audit."""
         return self.unaudited_until(len(self.rounds))
 
     @property
@@ -283,28 +293,27 @@ class JobHistory:
 
     @property
     def diverged(self) -> bool:
-        """Whether the verifiers ended the job because of NaN or Inf, or an evaluation has found them."""
+        """Whether the verifier ended the job because of NaN or Inf, or an evaluation has found them."""
         if any(point.error == DIVERGED_MODEL for point in self.validation):
             return True
         return self._failure is not None and self._failure.cause is Cause.DIVERGED
 
     @property
     def failure(self) -> str:
-        """The verifiers' reason for ending the job early, or for calling it damaged, as a sentence, or ""."""
+        """The verifier's reason for ending the job early, or as damaged, as a sentence, or ""."""
         return self._failure.describe() if self._failure else ""
 
     @property
     def _failure(self) -> Reason | None:
-        if not self.rounds:
+        notes = self.notes.get(len(self.rounds))
+        if notes is None or notes.failure is None or not self.rounds[-1].record.last:
             return None
-        record = self.rounds[-1].record
-        failures = [vote.failure for vote in self._list_votes(self.rounds[-1]) if vote.failure]
-        damage = next(filter(_is_damage, failures), None)
-        if damage and self.job.is_over:  # The damage may show only after the last step, or after the deadline.
-            return damage
-        if not record.last or record.total_steps >= self.job.terms.steps:
-            return None
-        return next(iter(failures), None)
+        is_early = self.rounds[-1].record.total_steps < self.job.terms.steps
+        return notes.failure if is_early or notes.failure.cause is Cause.DAMAGED else None
+
+    def count_left_out_steps(self, record: int) -> int:
+        """Return the steps in the first `record` records that the loss check has left out of the model."""
+        return sum(notes.left_out_steps for number, notes in self.notes.items() if number <= record)
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
         """Return the metrics of the steps in the first `record` records."""
@@ -316,23 +325,12 @@ class JobHistory:
         return metrics
 
     def find_best_round(self) -> RecordedRound | None:
-        """Return the round whose checkpoint has the best validation result. Without any, it is the untrained one."""
+        """Return the round of the trusted checkpoint with the best validation result, or else the untrained round."""
         rounds = [round_ for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]
         untrained = next((round_ for round_ in rounds if not round_.record.total_steps), None)
-        points = self.validation
-        best = find_best(points)
-        if best and self.job.payroll.damaged:
-            # Damaged weights can have the lowest loss. A sample's first update began from the record before its own.
-            # The owner's decision or a slash hides which sample was damaged, so those samples count too.
-            suspect = (Outcome.DAMAGED, Outcome.RETURNED, Outcome.GRANTED)
-            first = min((sample.first_round for sample in self.samples if sample.outcome in suspect), default=0)
-            kept = set()  # The coordinator deletes the other checkpoints.
-            for round_ in rounds:
-                record = round_.record
-                is_kept = record.checkpoint == best.checkpoint or is_saved(self.spec, record)
-                if round_.number < first - 1 and (is_kept or self.spec.rounds.keep_history):
-                    kept.add(record.checkpoint)
-            best = find_best(point for point in points if point.checkpoint in kept or not point.steps)
+        # False or damaged weights can have the lowest loss.
+        trusted = {self.rounds[number - 1].record.checkpoint for number in self.trusted_records}
+        best = find_best(point for point in self.validation if point.checkpoint in trusted or not point.steps)
         if best is None:
             return untrained
         return next(round_ for round_ in rounds if round_.record.checkpoint == best.checkpoint)
@@ -349,6 +347,18 @@ class JobHistory:
             checkpoint = f"the one after step {self.spec.start.steps + best.record.total_steps:,}"
         return f"{text} Its best checkpoint is {checkpoint}, and `sentinel job continue {number}` goes on from there."
 
+    def describe_doubts(self) -> list[str]:
+        """Return the warnings about the false and the left-out updates behind the newest checkpoint."""
+        own = describe_job_doubts(
+            self.job.number,
+            self.spec,
+            self.job.payroll,
+            self.records,
+            left_out_steps=self.count_left_out_steps(len(self.rounds)),
+            trusted_record=max(self.trusted_records, default=0),
+        )
+        return [*own, *map(describe_tainted_predecessor, self.tainted_predecessors)]
+
     def describe_missing_checkpoint(self) -> str:
         """Return the error message for a job that has no trained checkpoint."""
         number = self.job.number
@@ -362,32 +372,21 @@ class JobHistory:
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
-        accused = {finding.accused for finding in self.findings}
         failed = {}
         for lease_id, lease in self.leases.items():
-            if lease_id in accused or lease.slashed:
+            if lease_id in self._findings or lease.slashed:
                 failed[lease_id] = lease.worker
-        # A worker can give its audit key to a verifier, so an update counts as audited only with a threshold of proofs.
-        provers = Counter(update.message for proof, update in self.proofs if proof.signature)
-        audited = {
-            (update.worker, (update.replica, update.cursor))
-            for update, count in provers.items()
-            if count >= self.job.terms.threshold
-        }
+        proven = [update.message for proof, update in self.proofs if proof.signature]
+        audited = {(update.worker, (update.replica, update.cursor)) for update in proven}
         return find_unaudited(self.rounds[:record], audited, failed)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
-        """Return the reason for dropping a lease: "" if no vote says so, and None if it was not dropped."""
+        """Return the reason for dropping a lease: "" if no message has it, and None if the lease was not dropped."""
         for round_ in self.rounds:
             if worker in round_.record.dropped:
-                drops = [vote.drops[worker] for vote in self._list_votes(round_) if worker in vote.drops]
-                return drops[0].describe() if drops else ""
+                drops = self.notes[round_.number].drops if round_.number in self.notes else {}
+                return drops[worker].describe() if worker in drops else ""
         return None
-
-    def _list_votes(self, round_: RecordedRound) -> list[RecordedVote]:
-        """Return the votes for a round's record, in the order of the job's verifiers."""
-        keys = [(round_.number, verifier) for verifier in self.job.terms.verifiers]
-        return [self.votes[key] for key in keys if key in self.votes]
 
     def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
         """Yield the cursors that a single replica has published in the open round, up to the first gap."""
@@ -408,7 +407,7 @@ class JobHistory:
         self.job = job
         self._read_leases()
         self._read_records()
-        self._read_samples()
+        self._read_positions()
         self._read_slashes()
 
     def _handle_reorg(self) -> None:
@@ -418,7 +417,7 @@ class JobHistory:
 
     def _read_leases(self) -> None:
         """Read the leases of each slot. An earlier lease is read again while it may end or be slashed."""
-        accused = {worker for _, worker in (*self._findings, *self._reports)}
+        accused = {*self._findings, *self._reports}
         for slot in self.job.slots:
             if slot.newest is None:
                 continue
@@ -445,13 +444,13 @@ class JobHistory:
                 self._handle_reorg()
             for worker in record.dropped:  # A record can also name a lease that has left.
                 self._read_lease(worker)
-            self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
+            self._open_plan = plan_round(self.job.id, self.spec, record, record.digest())
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
             self.ledger.add_record(record)
         self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
 
     def _add_round(self, round_: RecordedRound) -> None:
-        """Add a round that has its record, and the votes that arrived before that record."""
+        """Add a round that has its record, and read the messages that arrived before that record."""
         self.rounds.append(round_)
         self._round_of_parent[round_.record.parent] = round_
         if round_.record.checkpoint != NO_CHECKPOINT:
@@ -460,25 +459,15 @@ class JobHistory:
             cursors = round_.cursors(replica)
             run = self._runs.get(replica.run, _RecordedRun(replica.members, cursors, round_.number - 1))
             self._runs[replica.run] = run._replace(cursors=range(run.cursors.start, cursors.stop))
-        for verifier in list(self._waiting_votes):
-            for vote in self._waiting_votes.pop(verifier):
-                self._add_vote(verifier, vote)
+        waiting = list(self._waiting_messages)
+        self._waiting_messages.clear()
+        for message in waiting:
+            self._add_round_message(message)
 
-    def _read_samples(self) -> None:
-        """Read the samples again, from the first one that can still change."""
-        payroll = self.job.payroll
-        if payroll == self._payroll or not self.job.terms.round_kind.holds_pay:
-            return
-        samples = []
-        for sample in self.samples[: payroll.closed_samples]:
-            if not sample.is_closed or sample.outcome in UNDECIDED_OUTCOMES:
-                break
-            samples.append(sample)
-        samples += self.chain.market.list_samples(self.job, first=len(samples) + 1)
-        if sum_samples(samples) != payroll.steps:  # A reorganization can undo a settlement.
-            samples = self.chain.market.list_samples(self.job)
-        self.samples = samples
-        self._payroll = payroll
+    def _read_positions(self) -> None:
+        if self.job.payroll != self._payroll:
+            self.positions = self.chain.market.list_job_positions(self.job)
+            self._payroll = self.job.payroll
 
     def _read_slashes(self) -> None:
         num_slashed = sum(lease.slashed for lease in self.leases.values())
@@ -494,25 +483,19 @@ class JobHistory:
         """Keep the valid messages of one page of the feed."""
         messages = [signed for signed in page.messages if signed.message.job == self.job.id]
         signers = {signed.signer for signed in messages if isinstance(signed.message, _VERIFIER_MESSAGES)}
-        # An unknown signer may be a verifier's new hot key, so the keys are read from the chain again.
-        if not all(map(self._find_verifiers, signers)):
-            for account, keys in self._verifier_keys.items():
-                keys.update(self._read_keys(account))
+        # An unknown signer may be the verifier's new hot key, so the keys are read from the chain again.
+        if not signers <= self._verifier_keys:
+            self._verifier_keys |= read_signing_keys(self.chain, self.job.terms.verifier)
         for signed in messages:
             if isinstance(signed.message, UpdateMessage):
                 self._add_update(signed.signer, signed.message)
             elif isinstance(signed.message, AuditMessage):
                 self._add_proof(signed.message)
-            else:
-                for verifier in self._find_verifiers(signed.signer):
-                    self._add_verifier_message(verifier, signed)
+            elif signed.signer in self._verifier_keys:
+                self._add_verifier_message(signed)
         if any(isinstance(signed.message, ReportMessage | RulingMessage) for signed in messages):
             self._add_rulings(messages)
             self._collect_cases()
-
-    def _read_keys(self, account: str) -> set[str]:
-        """Return the keys that sign for an account. A removed verifier keeps them, because its votes were valid."""
-        return {account, self.chain.vault.get_account(account).hot_key or account}
 
     def _add_rulings(self, messages: Collection[Signed[Message]]) -> None:
         """Keep the first ruling of each admitted verifier on each known report."""
@@ -523,13 +506,9 @@ class JobHistory:
             if not isinstance(ruling, RulingMessage) or ruling.case not in self._case_ids:
                 continue
             if ruling.verifier in admitted and ruling.verifier not in keys:
-                keys[ruling.verifier] = self._read_keys(ruling.verifier)
+                keys[ruling.verifier] = read_signing_keys(self.chain, ruling.verifier)
             if signed.signer in keys.get(ruling.verifier, ()):
                 self._rulings.setdefault((ruling.case, ruling.verifier), signed)
-
-    def _find_verifiers(self, key: str) -> list[str]:
-        """Return the verifiers for which a key signs. Several accounts can name the same hot key."""
-        return [account for account, keys in self._verifier_keys.items() if key in keys]
 
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
         """Keep an update's metrics if a worker of that step has signed it. Each worker's first version counts."""
@@ -550,8 +529,8 @@ class JobHistory:
         except MalformedError:
             return
         update = signed.message
-        key = (proof.verifier, update.worker, update.run, update.cursor, proof.signature is None)
-        is_expected = proof.verifier in self.job.terms.verifiers and self._is_from_member(signed.signer, update)
+        key = (update.worker, update.run, update.cursor, proof.signature is None)
+        is_expected = proof.verifier == self.job.terms.verifier and self._is_from_member(signed.signer, update)
         # A swarm's worker can sign several versions of an update. Only one is kept, and the recorded one wins.
         if is_expected and (key not in self._proofs or self.ledger.is_recorded(signed)):
             self._proofs[key] = proof, signed
@@ -576,42 +555,41 @@ class JobHistory:
                 return replica.members
         return ()
 
-    def _add_verifier_message(self, verifier: str, signed: Signed[Message]) -> None:
+    def _add_verifier_message(self, signed: Signed[Message]) -> None:
         message = signed.message
-        if isinstance(message, VoteMessage):
-            self._add_vote(verifier, message)
-        elif isinstance(message, SettlementMessage) and message.settlement.sample <= len(self.samples):
-            errors = self._replay_errors[message.settlement.sample]
-            if message.settlement.outcome is Outcome.PENDING:
-                errors.setdefault(verifier, message.reason)
-            else:
-                errors.pop(verifier, None)
-        elif isinstance(message, FindingMessage) and message.accused in self.leases:
-            self._findings.setdefault((verifier, message.accused), message)
+        if isinstance(message, RoundMessage):
+            self._add_round_message(message)
         elif isinstance(message, ValidationLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
-            self._validation.setdefault((verifier, message.steps), message)
+            self._validation.setdefault(message.steps, message.to_point())
         elif isinstance(message, ReportMessage):
             report = message.report
-            is_valid = report.reporter == verifier and report.accused in self.leases
-            if is_valid and (verifier, report.accused) not in self._reports:
-                self._reports[verifier, report.accused] = signed
+            is_valid = report.reporter == self.job.terms.verifier and report.accused in self.leases
+            if is_valid and report.accused not in self._reports:
+                self._reports[report.accused] = signed
                 self._case_ids.add(self.chain.domain.report_digest(report))
+                self._add_findings(message.findings)
 
-    def _add_vote(self, verifier: str, vote: VoteMessage) -> None:
-        """Keep a vote if it is for the record on the chain. If its round has no record yet, the vote waits."""
-        round_ = self._round_of_parent.get(vote.record.parent)
+    def _add_round_message(self, message: RoundMessage) -> None:
+        """Keep the notes of a message whose record is on the chain. If its round has no record yet, it waits."""
+        round_ = self._round_of_parent.get(message.record.parent)
         if round_ is None:
-            self._waiting_votes[verifier].append(vote)
-        elif round_.record == vote.record:
-            key = round_.number, verifier
-            # A verifier repeats its last vote if it finds the damage only later. It cannot take that back.
-            if key not in self.votes or _is_damage(vote.failure):
-                drops = self.votes[key].drops if key in self.votes else collect_drops([vote])
-                self.votes[key] = RecordedVote(drops=drops, failure=vote.failure)
+            self._waiting_messages.append(message)
+        elif round_.record == message.record and round_.number not in self.notes:
+            self.notes[round_.number] = RoundNotes(
+                drops=collect_drops([message]),
+                failure=message.failure,
+                left_out_steps=round_.count_steps(message.left_out),
+            )
+            self._add_findings(message.findings)
+
+    def _add_findings(self, findings: Sequence[Finding]) -> None:
+        for finding in findings:
+            if finding.accused in self.leases:
+                self._findings.setdefault(finding.accused, finding)
 
 
-def _is_damage(failure: Reason | None) -> bool:
-    return failure is not None and failure.cause is Cause.DAMAGED
+def _count_passes(positions: Sequence[Position]) -> dict[str, int]:
+    return {position.worker: position.passes for position in positions if position.passes}
 
 
 def read_pages(

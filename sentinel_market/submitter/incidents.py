@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from sentinel_market.protocol.market import LeaseId, RoundRecord
-from sentinel_market.protocol.messages import FindingMessage
-from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.messages import Finding
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps
 from sentinel_market.utils.amounts import show_amount
@@ -17,11 +16,9 @@ from sentinel_market.verification.events import describe_case, describe_event, d
 
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 _FATES: Final = {
-    Outcome.FAILED: "is frozen, because its audit has failed. A slash returns it to the budget",
-    Outcome.SPOILED: "is burnt, because another stage of its pipeline was false",
-    Outcome.DAMAGED: "is frozen, because its step began from damaged weights",
-    Outcome.RETURNED: "has returned to the budget",
-    Outcome.GRANTED: "was released by the network's owner",
+    "frozen": "is frozen, because a replay found a false step or damaged weights. A slash returns it to the budget",
+    "burnt": "is burnt, because another stage of its pipeline was false",
+    "returned": "has returned to the budget",
 }
 
 
@@ -32,7 +29,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
         names: The names to show for some accounts. Any other account appears as a short address.
     """
     notes = _describe_stages(history)
-    findings = first_findings(history)
+    findings = {finding.accused: finding for finding in history.findings}
     for finding in findings.values():
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
         accused_account = history.leases[finding.accused].worker
@@ -41,32 +38,24 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
         for lease in round_.record.dropped:
             drop = _describe_drop(history, round_.record, lease, findings.get(lease))
             notes.append(f"Record {round_.number}: {drop}")
-    notes += _describe_first_cut(history)
+    notes += _describe_first_late_round(history)
     for case in history.cases:
         worker = history.leases[case.report.accused].worker
         if case.outcome == "open" and not case.blind_judges:
-            # Each of a job's verifiers reports a cheat, but only one of these reports leads to the slash.
             notes.append(describe_event("open", None, worker=worker))
         else:
             notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
-    notes += _describe_samples(history)
-    for tally in history.audits:
-        if tally.overdue:  # With counts, the line would change and be shown again after each record.
-            notes.append(
-                f"Warning: Verifier {tally.verifier} has not proven audits that are due, so false steps may go unseen. "
-                f"The job's page has the counts. `sentinel job close {history.job.number}` stops a running job."
-            )
+    notes += _describe_lost_pay(history)
+    if history.audits.overdue:  # With counts, the line would change and be shown again after each record.
+        notes.append(
+            f"Warning: Verifier {history.job.terms.verifier} has not proven audits that are due, so false steps may go "
+            f"unseen. The job's page has the counts. `sentinel job close {history.job.number}` stops a running job."
+        )
     if not history.is_training:
         notes += history.describe_unaudited()
+    if history.job.is_over and history.rounds:  # Until then, their counts can change with each record.
+        notes += history.describe_doubts()
     return [_name_parties(note, names or {}) for note in dict.fromkeys(notes)]
-
-
-def first_findings(history: JobHistory) -> dict[LeaseId, FindingMessage]:
-    """Return the first finding against each worker, in the order of the feed. Later findings are left out."""
-    findings: dict[LeaseId, FindingMessage] = {}
-    for finding in history.findings:
-        findings.setdefault(finding.accused, finding)
-    return findings
 
 
 def _name_parties(note: str, names: Mapping[str, str]) -> str:
@@ -91,27 +80,22 @@ def _describe_stages(history: JobHistory) -> list[str]:
     return lines
 
 
-def _describe_samples(history: JobHistory) -> list[str]:
-    """Return a line for each sample whose pay no audit will release."""
-    unreplayable = history.unreplayable
+def _describe_lost_pay(history: JobHistory) -> list[str]:
+    """Return a line for the frozen, the burnt and the returned pay of each account."""
     lines = []
-    for sample in history.samples:
-        fate = _FATES.get(sample.outcome)
-        if sample in unreplayable:
-            fate = f"stays held, because its step cannot be replayed ({unreplayable[sample].rstrip('.')})"
-        if fate:
-            pay = show_amount(sample.steps * history.job.terms.price)
-            lines.append(f"Sample {sample.number}: The pay of {pay} for worker {sample.worker} {fate}.")
+    for position in history.positions:
+        for state, fate in _FATES.items():
+            steps = getattr(position.steps, state)
+            if steps:
+                pay = show_amount(steps * history.job.terms.price)
+                lines.append(f"The pay of {pay} for worker {position.worker} {fate}.")
     return lines
 
 
-def _describe_drop(
-    history: JobHistory, record: RoundRecord, lease: LeaseId, first_finding: FindingMessage | None
-) -> str:
+def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId, finding: Finding | None) -> str:
     """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
     drop_reason = history.drop_reason(lease) or ""
-    finding_reason = first_finding.reason if first_finding else ""
-    if finding_reason and finding_reason in drop_reason:
+    if finding and finding.reason and finding.reason in drop_reason:
         drop_reason = ""  # The finding's own line has already given this reason.
     text = describe_event(
         "dropped",
@@ -120,15 +104,14 @@ def _describe_drop(
         amount=history.burnt_deposits.get(lease, 0),
         reason=drop_reason,
     )
-    for finding in history.findings:
-        if finding.accused == lease and finding.replica < len(record.cursors):
-            num_discarded = finding.cursor - record.cursors[finding.replica]
-            if num_discarded > 0:
-                return f"{text} That discards {format_count(num_discarded, 'earlier step')} without pay."
+    if finding and finding.replica < len(record.cursors):
+        num_discarded = finding.cursor - record.cursors[finding.replica]
+        if num_discarded > 0:
+            return f"{text} That discards {format_count(num_discarded, 'earlier step')} without pay."
     return text
 
 
-def _describe_first_cut(history: JobHistory) -> list[str]:
+def _describe_first_late_round(history: JobHistory) -> list[str]:
     """Return a line for the first round that ended without a late replica. Later rounds would flood the terminal."""
     for round_ in history.rounds:
         num_merged = len(round_.record.work) // history.job.terms.stages

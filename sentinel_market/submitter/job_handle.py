@@ -19,6 +19,7 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.protocol.verdict import judge_job
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.connection import Connection
@@ -29,11 +30,11 @@ from sentinel_market.submitter.progress import (
     JobProgress,
     PaceReader,
     awaits_last_loss,
-    describe_refusals,
-    find_absent_verifiers,
+    describe_refusal,
     find_settling_obstacle,
     is_refused,
     is_settlement_overdue,
+    is_verifier_absent,
     read_progress,
 )
 from sentinel_market.submitter.pull import pull_result
@@ -41,6 +42,7 @@ from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
+from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.planning.continuation import require_unchanged_base
 from sentinel_market.utils.errors import (
     ConfigError,
@@ -66,11 +68,11 @@ _FOLLOW_RETRY_SECONDS: Final = 10
 
 
 class JobRefusedError(ConfigError):
-    """The verifiers have refused a job, or did not answer in time. The message gives their reasons."""
+    """The verifier has refused a job, or did not answer in time. The message gives its reason."""
 
 
 class NoSuccessError(FatalError):
-    """A swarm is damaged, at most half of its steps were released, or it cannot be settled now. It has a result."""
+    """A job is damaged, at most half of its steps were released, or it cannot be settled now. It has a result."""
 
 
 class JobHandle:
@@ -98,7 +100,7 @@ class JobHandle:
         """Report the job's progress until it is settled, and then collect the refund of its unspent budget.
 
         While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
-        stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
+        stop the job, unless shards of its data are still to be uploaded. If its verifier refuses it, it is closed.
 
         Args:
             interval: The seconds between two reports.
@@ -108,10 +110,10 @@ class JobHandle:
 
         Raises:
             ConfigError: There is no such job, or the identity is not one of its parties.
-            JobRefusedError: The verifiers did not accept the job.
+            JobRefusedError: The verifier did not accept the job.
             DivergedError: Training gave NaN or Inf.
             NoSuccessError: The job is damaged, at most half of its steps were released, or its settling has stopped.
-            FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
+            FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifier.
         """
         chain = self._connection.chain
         job = submitter.get_job(chain, self.number)
@@ -143,12 +145,10 @@ class JobHandle:
                     job = self.close()
                     progress = replace(progress, wait=None)
                 is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
-                is_settling = not job.is_settled and not find_settling_obstacle(history, statuses)
+                is_settling = not job.is_settled and not find_settling_obstacle(chain, job, statuses)
             except RecoverableError as error:
                 self._raise_if_stranger(error, job)
-                is_settling = job.payroll.num_samples > 0  # Without its votes, a swarm has no verdict.
-                if is_settling and job.is_over and is_settlement_overdue(job, spec):
-                    raise
+                is_settling = not job.is_settled and not job.lacks_verifier and not is_settlement_overdue(job)
                 wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
                 progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
                 is_loss_pending = False
@@ -159,7 +159,7 @@ class JobHandle:
         self._finish(job, statuses)
 
     def wait_for_acceptance(self) -> None:
-        """Wait until the verifiers have accepted the job, and its data is uploaded. Raises the errors of `follow`."""
+        """Wait until the verifier has accepted the job, and its data is uploaded. Raises the errors of `follow`."""
         for _ in self.follow(self._connection.chain.network.poll_seconds):
             is_accepted = self._history is not None and self._history.job.is_accepted
             if is_accepted and not self.is_uploading():
@@ -264,7 +264,7 @@ class JobHandle:
         If the job is damaged, or at most half of its steps were released, its best checkpoint is taken instead.
 
         A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
-        The new job avoids this job's absent verifiers. Posting the new job closes this one, if this one is yours.
+        The new job avoids this job's verifier if that is absent. Posting the new job closes this job, if it is yours.
 
         Args:
             download: Download the checkpoint in any case, to continue on this machine.
@@ -292,7 +292,10 @@ class JobHandle:
                 f"the coordinator no longer has the data of job {self.number}; continue from its result folder"
             )
         statuses = self._connection.coordinator.get_statuses(job.id)
-        absent = find_absent_verifiers(job, statuses, contact_seconds=self._connection.chain.network.contact_seconds)
+        is_absent = is_verifier_absent(job, statuses, contact_seconds=self._connection.chain.network.contact_seconds)
+        is_finished = job.is_settled and job.recorded_steps == job.terms.steps  # Its verifier has rightly left.
+        if not history.verdict.distrusts_model:  # The new job starts from the newest checkpoint, with all its doubts.
+            source = replace(source, warnings=bound_warnings([*source.warnings, *history.describe_doubts()]))
         return EarlierJob(
             spec=spec,
             source=source,
@@ -302,7 +305,7 @@ class JobHandle:
             job=job,
             allowed_workers=job.terms.allowed_workers,
             poster=submitter.find_poster(self._connection.chain, job),
-            absent=absent,
+            absent_verifier=job.terms.verifier if is_absent and not is_finished else "",
             folder=self._store.read_folder(job.id),
         )
 
@@ -343,11 +346,11 @@ class JobHandle:
         if coordinator.has_blob(job.id, spec.data.digest) and coordinator.get_job_file(job) is not None:
             return
         blobs = list(self._start_blobs)
-        # The first record only accepts the job. From the second record on, the verifiers have a checkpoint.
+        # The first record only accepts the job. From the second record on, the verifier has a checkpoint.
         needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1
         if needs_start_checkpoint and not blobs and not coordinator.has_blob(job.id, spec.start.checkpoint):
             # Only the process that posted the job has that checkpoint. Do not upload the job file without it, because
-            # verifiers begin as soon as they see the job file.
+            # the verifier begins as soon as it sees the job file.
             raise CoordinatorUnavailableError(
                 f"the upload of job {job.number} is not complete; run the command that posted it again"
             )
@@ -380,8 +383,8 @@ class JobHandle:
                 is_refunded = False
         chain = self._connection.chain
         pool_number = None
-        if job.recorded_steps < job.terms.steps:
-            with suppress(RecoverableError):  # The cause of the early end matters more.
+        if judge_job(job).has_failed:
+            with suppress(RecoverableError):  # The cause of the failure matters more.
                 if pool_number := chain.pools.find_pool_number(job):
                     log.warning(describe_pool(chain.pools.get_pool(pool_number)))
         raise_if_failed(chain, job, self._history, statuses=statuses, is_refunded=is_refunded, pool_number=pool_number)
@@ -435,19 +438,21 @@ def raise_if_failed(
             "--audit all if a worker was slashed"
         )
     if history and history.verdict.distrusts_model:
-        details = f" The verifiers say: {history.failure}" if history.failure not in history.verdict.reason else ""
+        details = f" The verifier says: {history.failure}" if history.failure not in history.verdict.reason else ""
         raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip("."))
-    if history and history.verdict.state == "settling":
+    verdict = judge_job(job)
+    if verdict.distrusts_model:  # The history is missing or behind, because the coordinator is away.
+        raise NoSuccessError(f"job {job.number} is {verdict.describe()}")
+    if verdict.state == "settling":
+        obstacle = find_settling_obstacle(chain, job, statuses) or "pay is held"
         raise NoSuccessError(
-            f"job {job.number} is not settled yet, and {find_settling_obstacle(history, statuses) or 'pay is held'}; "
+            f"job {job.number} is not settled yet, and {obstacle}; "
             f"run `sentinel job watch {job.number}` later, or ask the network's owner to decide the held pay"
         )
     if job.recorded_steps == job.terms.steps:
         return
-    if job.lacks_verifiers:
-        admitted = chain.registry.list_verifiers()
-        removed_accounts = [account for account in job.terms.verifiers if account not in admitted]
-        removed = " and ".join(map(short_address, removed_accounts))
+    if job.lacks_verifier:
+        removed = short_address(job.terms.verifier)
         raise FatalError(
             f"{ended}, because the network's owner removed its verifier {removed}; to resume with another, run "
             f"`sentinel job continue {job.number}`"
@@ -456,9 +461,9 @@ def raise_if_failed(
         refund = ". The whole budget is refunded" if is_refunded else ""
         if pool_number:
             refund = f". The whole budget goes back to pool {pool_number}"
-        raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
+        raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusal(job, statuses)}{refund}")
     if history and history.failure:
-        raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
+        raise FatalError(f"{ended}, because the verifier could not continue: {history.failure}")
     if any(seen.status.state == "suspended" for seen in statuses):
         raise FatalError(
             f"{ended}, while it waited for its data; resume any recorded steps with "

@@ -16,8 +16,7 @@ from sentinel_market.protocol import job
 from sentinel_market.protocol.pool import MAX_TITLE_LENGTH, MODEL_REPO_PATTERN
 from sentinel_market.train.options import TrainOptions
 
-MAX_VERIFIERS: Final = 7
-_PARTIES: Final = "Workers and verifiers (on a network)"
+_PARTIES: Final = "Workers and the verifier (on a network)"
 _PRICES: Final = "Prices (on a network)"
 _POOL: Final = "Open runs (on a network)"
 _ROUNDS: Final = "Rounds and timeouts (on a network)"
@@ -35,14 +34,11 @@ Amount = Annotated[
     BeforeValidator(_format_number),
 ]
 """A decimal string in the network's currency. A number is converted to a string."""
-_Addresses = Annotated[
-    Sequence[Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]],
-    Field(description="a list of addresses, each of 0x and 40 hex digits"),
-]
+_Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$", description="one address of 0x and 40 hex digits")]
+_Addresses = Annotated[Sequence[_Address], Field(description="a list of addresses, each of 0x and 40 hex digits")]
 _Duration = Annotated[
     str, Field(pattern=r"^([1-9][0-9]{0,3}[dhm])?$", description="days, hours or minutes, such as 14d, 36h or 30m")
 ]
-_NumVerifiers = Annotated[int, Field(ge=1, le=MAX_VERIFIERS)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,30 +60,25 @@ class Options(TrainOptions):
         metavar="ADDRESS",
         comma_separated=True,
     )
-    verifiers: _Addresses = option(
-        (),
-        "Admitted verifiers that check the job. Default: chosen by compute class, price and load.",
+    verifier: _Address | None = option(
+        None,
+        "Admitted verifier that checks the job. Default: chosen by compute class, price and load.",
         group=_PARTIES,
         inherit="never",
-        flag="--verifier",
         metavar="ADDRESS",
-        comma_separated=True,
-    )
-    num_verifiers: _NumVerifiers | None = option(
-        None, "Number of verifiers. Default: 1.", group=_PARTIES, inherit="given"
-    )
-    threshold: _NumVerifiers | None = option(
-        None, "Number of verifiers that must sign a round. Default: a majority.", group=_PARTIES, inherit="given"
+        once=True,
     )
     audit: job.AuditMode = option(
         "sample", "Replay every step, which doubles the compute, or only flagged and drawn ones.", group=_PARTIES
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot of a single replica, which gets at most a quarter of its steps, plus one audit per "
-        "round. Default: 20, or 0 with a slow verifier.",
+        "Random audits per slot. In a swarm, a pay period is due once it has 1/N of a slot's steps, and 0 turns that "
+        "rule off. A single replica gets at most a quarter of its steps, plus one audit per round. Default: 5 in a "
+        "swarm. Otherwise 20, or 0 with a slow verifier.",
         group=_PARTIES,
         inherit="given",
+        metavar="N",
     )
 
     budget: Amount | None = option(
@@ -106,7 +97,7 @@ class Options(TrainOptions):
     )
     verifier_price: Amount | None = option(
         None,
-        "Pay of each verifier for a step. Default: what the most expensive of them asks, with its gas.",
+        "Pay of the verifier for a step. Default: what it asks, with its gas.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -134,7 +125,7 @@ class Options(TrainOptions):
         None,
         "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300. "
         "A swarm's workers deliver by then. Its default is the fastest, or fits the given --local-steps. "
-        "Over 1,800 needs local steps.",
+        "A pool's swarm never ends a round sooner. Over 1,800 needs local steps.",
         group=_ROUNDS,
         inherit="given",
     )
@@ -193,14 +184,14 @@ class Options(TrainOptions):
         yield from super()._find_conflicts()
         yield from self._find_pool_conflicts()
         if self.compile:
-            yield "--compile changes the bits of a step, which verifiers replay; remove it, or add --local"
+            yield "--compile changes the bits of a step, which the verifier replays; remove it, or add --local"
         if self.save_total_limit:
             yield (
                 f"--save-total-limit is {self.save_total_limit}, but a network keeps and bills every checkpoint of "
                 "--save-steps; use --save-total-limit 0, or --local"
             )
         if self.bits == 32:
-            yield "--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local"
+            yield "--bits is 32, with which the verifier cannot prove its audits; use --bits 8, or --local"
         if self.bits == 1 and self.replicas == 1:
             yield "--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2"
         if self.optimizer == "muon" and self.replicas == 1:
@@ -210,13 +201,6 @@ class Options(TrainOptions):
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
                 "use --local-steps instead"
             )
-        if self.num_audits is not None and self.replicas > 1:
-            yield (
-                f"--num-audits is {self.num_audits}, but a swarm audits one sample for each payment; remove it, or use "
-                "--audit all in its place"
-            )
-        if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
-            yield f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"
 
     def _find_pool_conflicts(self) -> Iterator[str]:
         if not self.crowdfund:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 
 from sentinel_market.network.funds import require_funds
@@ -124,7 +124,7 @@ class PoolHandle:
         after: int | None = None,
         learning_rate: float | None = None,
         best: bool = False,
-        verifiers: Sequence[str] = (),
+        verifier: str | None = None,
         stake: str | None = None,
         approval: str = "",
     ) -> SuccessorPlan:
@@ -136,10 +136,11 @@ class PoolHandle:
         Args:
             after: The number of the job to continue. With it, a successor that has ended is recognized too.
             learning_rate: A lower rate, down to a tenth of the first job's.
-            best: Take the checkpoint with the best validation result, as after a damaged or diverged job.
-            verifiers: The accounts of other verifiers.
+            best: Take the checkpoint with the best validation result before any failed pay period. That is the default
+                after a job that is damaged or diverged, or whose steps were mostly not released.
+            verifier: The account of another verifier.
             stake: Another stake for a slot, as a decimal number in the network's currency.
-            approval: The signature from `approve`, which other verifiers or another stake need.
+            approval: The signature from `approve`, which another verifier or another stake needs.
 
         Returns:
             The input of `post_successor`.
@@ -153,7 +154,7 @@ class PoolHandle:
             after=after,
             learning_rate=learning_rate,
             best=best,
-            verifiers=verifiers,
+            verifier=verifier,
             stake=stake,
             approval=approval,
         )
@@ -169,7 +170,7 @@ class PoolHandle:
             The handle of the successor, whose result covers the whole run.
 
         Raises:
-            UserError: The contract or the verifiers have refused it, or this machine lacks the data. The pool has
+            UserError: The contract or the verifier has refused it, or this machine lacks the data. The pool has
                 lost nothing.
         """
         job = post_successor(self._connection, plan)
@@ -177,13 +178,13 @@ class PoolHandle:
             job.wait_for_acceptance()
         return job
 
-    def approve(self, *, verifiers: Sequence[str] = (), stake: str | None = None) -> str:
-        """As the network's owner, allow the next successor other verifiers or another stake. Nothing is sent.
+    def approve(self, *, verifier: str | None = None, stake: str | None = None) -> str:
+        """As the network's owner, allow the next successor another verifier or another stake. Nothing is sent.
 
         A verifier that colludes with the organizer can take the pool's money, and a signature cannot be revoked.
 
         Args:
-            verifiers: See `plan_successor`.
+            verifier: See `plan_successor`.
             stake: See `plan_successor`.
 
         Returns:
@@ -197,7 +198,7 @@ class PoolHandle:
         if owner != self._connection.identity.account:
             raise ConfigError(f"only the network's owner {owner} can approve a successor; use its key")
         pool = self.read()
-        terms = plan_successor_terms(chain, pool, verifiers=verifiers, stake=stake)
+        terms = plan_successor_terms(chain, pool, verifier=verifier, stake=stake)
         return sign_approval(digest_approval(chain, pool, terms), self._connection.key)
 
     def close_if_stalled(self) -> str:

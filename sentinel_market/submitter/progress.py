@@ -8,17 +8,21 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.held_pay import MAX_SOLO_HELD_SECONDS, OVERDUE_SECONDS
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.protocol.samples import replay_seconds
-from sentinel_market.protocol.settlement import AWAITED_REPLAYS
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.verdict import Verdict
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence, verifier_statuses
+from sentinel_market.protocol.waits import (
+    CONTACT_PERIODS_TO_LEAVE,
+    Wait,
+    find_verifier_status,
+    shorten_reason,
+    verifier_silence,
+)
 from sentinel_market.submitter.books import Books
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
@@ -29,9 +33,11 @@ from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
 _SILENCE_SHARE: Final = 0.01
-"""Verifiers must be silent for at least this share of a job's planned time before we advise giving up on them."""
+"""The verifier must be silent for at least this share of a job's planned time before we advise giving up on it."""
 _RESTART_SECONDS: Final = 120
 """A silent verifier gets at least this long to come back and settle."""
+_QUIET_SECONDS: Final = 30
+"""A single replica is settled right after its last record, so a shorter wait for that gets no status line."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
 
@@ -44,10 +50,10 @@ class JobProgress(TrainProgress):
         step: The steps that workers have published.
         seconds_left: The estimate on the job's web page. It is None during a wait, and until a round is paid.
         recorded: The steps that are in a record and in a checkpoint.
-        paid: The earnings of workers and verifiers, in base units.
+        paid: The earnings of the workers and the verifier, in base units.
         books: The released, held, frozen, burnt and returned pay, or None while the job cannot be read.
         verdict: Whether the job is a success, or None while it cannot be read.
-        failure: The verifiers' reason for ending the job early, or "". `JobHandle.follow` then raises it.
+        failure: The verifier's reason for ending the job early, or "". `JobHandle.follow` then raises it.
     """
 
     recorded: int = 0
@@ -79,7 +85,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
 def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     """Return whether all steps are recorded, and the validation loss of the last checkpoint may still arrive.
 
-    A verifier first uploads the best checkpoint, which takes less than the job's `timeout_seconds`. It then evaluates
+    The verifier first uploads the best checkpoint, which takes less than the job's `timeout_seconds`. It then evaluates
     the validation batches, and each batch may take as long as two audits.
     """
     if not spec.training.eval_sequences:
@@ -91,33 +97,35 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + timeout
 
 
-def is_settlement_overdue(job: Job, spec: JobSpec | None) -> bool:
-    """Return whether an ended job has had no settlement for longer than a replay and the wait for peers can take."""
-    limit = STALL_TIMEOUT_SECONDS
-    if spec is not None:
-        limit = max_stall_seconds(spec) + (1 + AWAITED_REPLAYS) * math.ceil(replay_seconds(spec))
+def is_settlement_overdue(job: Job) -> bool:
+    """Return whether an ended job has had no settlement for a day, or for an hour if it needs no more replay."""
+    limit = OVERDUE_SECONDS if job.terms.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
     return job.seconds_without_settlement > limit
 
 
-def find_settling_obstacle(history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
+def find_settling_obstacle(chain: ChainClient, job: Job, statuses: Sequence[SeenStatus]) -> str | None:
     """Return why it is no use to wait for an ended job's held pay, as a phrase, or None."""
-    job = history.job
     if not job.is_over or job.is_settled:
         return None
-    if job.lacks_verifiers:
-        return "too few of its verifiers are still admitted"
-    if sum(sample.steps for sample in history.unreplayable) == job.payroll.steps.held:
-        return "its verifiers cannot replay the remaining samples"
+    if job.terms.verifier not in chain.registry.list_verifiers():
+        return "the network's owner has removed its verifier"
+    seen = find_verifier_status(job, statuses)
+    if seen and seen.status.state == "refused":
+        return f"its verifier has given up ({shorten_reason(seen.status.reason)})"
     silence = min(verifier_silence(job, statuses), job.seconds_without_settlement)
-    if silence > max(_RESTART_SECONDS, CONTACT_PERIODS_TO_LEAVE * history.chain.network.contact_seconds):
-        return "too few of its verifiers are in contact"
-    return "its next settlement is overdue" if is_settlement_overdue(job, history.spec) else None
+    if silence > max(_RESTART_SECONDS, CONTACT_PERIODS_TO_LEAVE * chain.network.contact_seconds):
+        return "its verifier is out of contact"
+    return "its next settlement is overdue" if is_settlement_overdue(job) else None
 
 
 def _describe_settling(job: Job) -> str | None:
     """Return the status line of an ended job with held pay. It counts in tenths, so that it seldom changes."""
     if not job.is_over or job.is_settled:
         return None
+    if not job.terms.round_kind.has_pay_periods:
+        return (
+            "Waiting for the verifier's last settlement." if job.seconds_without_settlement > _QUIET_SECONDS else None
+        )
     tenths = math.ceil(10 * job.payroll.steps.held / (job.recorded_steps * job.terms.stages))
     return (
         f"Settling: up to {10 * tenths} % of the pay awaits its audits. "
@@ -126,41 +134,33 @@ def _describe_settling(job: Job) -> str | None:
 
 
 def is_refused(job: Job, statuses: Sequence[SeenStatus]) -> bool:
-    """Return whether so many verifiers refuse a job that it cannot be accepted."""
-    num_refusals = sum(seen.status.state == "refused" for seen in verifier_statuses(job, statuses).values())
-    return not job.is_accepted and len(job.terms.verifiers) - num_refusals < job.terms.threshold
+    """Return whether the verifier refuses to accept a job."""
+    seen = find_verifier_status(job, statuses)
+    return not job.is_accepted and seen is not None and seen.status.state == "refused"
 
 
-def describe_refusals(job: Job, statuses: Sequence[SeenStatus]) -> str:
-    """Return each verifier's answer to a job that was not accepted."""
-    answers = []
-    by_account = verifier_statuses(job, statuses)
-    for account in job.terms.verifiers:
-        status = by_account[account].status if account in by_account else None
-        if status is None:
-            answers.append(f"verifier {short_address(account)} did not answer")
-        elif status.state == "refused":
-            answers.append(f"verifier {short_address(account)} refused it ({status.reason.rstrip('.')})")
-        elif status.state == "checking":
-            answers.append(f"verifier {short_address(account)} had not decided")
-    return ", and ".join(answers) or "the acceptance did not reach the chain in time"
+def describe_refusal(job: Job, statuses: Sequence[SeenStatus]) -> str:
+    """Return the verifier's answer to a job that was not accepted."""
+    verifier = f"verifier {short_address(job.terms.verifier)}"
+    seen = find_verifier_status(job, statuses)
+    if seen is None:
+        return f"{verifier} did not answer"
+    if seen.status.state == "refused":
+        return f"{verifier} refused it ({seen.status.reason.rstrip('.')})"
+    if seen.status.state == "checking":
+        return f"{verifier} had not decided"
+    return "the acceptance did not reach the chain in time"
 
 
-def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int) -> tuple[str, ...]:
-    """Return the verifiers of an unfinished job that have refused it, or are out of contact."""
-    if job.recorded_steps == job.terms.steps:
-        return ()
-    # As in `protocol.waits`, a verifier is present if its status is at most half of `contact_seconds` old.
-    present = [
-        account
-        for account, seen in verifier_statuses(job, statuses).items()
-        if seen.status.state != "refused" and 2 * seen.age <= contact_seconds
-    ]
-    return tuple(account for account in job.terms.verifiers if account not in present)
+def is_verifier_absent(job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int) -> bool:
+    """Return whether a job's verifier has refused it, or is out of contact."""
+    seen = find_verifier_status(job, statuses)
+    # As in `protocol.waits`, the verifier is present if its status is at most half of `contact_seconds` old.
+    return seen is None or seen.status.state == "refused" or 2 * seen.age > contact_seconds
 
 
 def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
-    """Return a status line. If the verifiers stay away, it ends with the command that continues the job."""
+    """Return a status line. If the verifier stays away, it ends with the command that continues the job."""
     job = history.job
     contact_seconds = history.chain.network.contact_seconds
     is_running = job.is_accepted and not job.is_closed

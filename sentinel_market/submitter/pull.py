@@ -20,9 +20,10 @@ from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
 from sentinel_market.submitter.books import read_books, sum_books
 from sentinel_market.submitter.cost import read_cost
+from sentinel_market.submitter.doubts import describe_tainted_predecessor, iter_ancestors
 from sentinel_market.submitter.download import CheckpointDownload
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import Receipt, is_start, list_signers, read_receipt
+from sentinel_market.submitter.receipt import Receipt, list_signers, read_receipt
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
@@ -253,28 +254,21 @@ def _record_number(history: JobHistory, record: int | None) -> int:
 
 
 def _read_past(history: JobHistory) -> _Past:
-    """Follow a successor's start back through the earlier jobs of its pool."""
+    """Read the earlier jobs of a successor's pool, each up to its last record that is in the successor's model."""
     receipts: list[Receipt] = []
     curves: dict[CurvePoint, float] = {}
-    start = history.spec.start
-    for job in reversed(list_predecessors(history.chain, history.job)):
-        spec = history.coordinator.get_job_file(job)
-        if spec is None:
-            log.warning("The receipt and the curve begin after job %d, which the coordinator has deleted.", job.number)
-            break
+    for job, spec, number in iter_ancestors(history.chain, history.coordinator, history.job, history.spec):
         earlier = JobHistory(history.chain, history.coordinator, job.id, spec)
         earlier.refresh()
-        number = 1  # The acceptance stands for a job whose steps were all discarded.
-        for round_ in earlier.rounds:
-            record = round_.record
-            if record.work and is_start(start, spec.checkpoint_after(record.cursors, record.checkpoint)):
-                number = round_.number
         receipt = _make_receipt(earlier, number)
         receipts.insert(0, receipt)
         if receipt.steps:
             validation = [point for point in earlier.validation if point.steps <= receipt.steps]
             curves |= read_curves(spec, earlier.metrics_until(number), validation)
-            start = spec.start
+    predecessors = list_predecessors(history.chain, history.job)
+    if len(receipts) < len(predecessors):
+        deleted = predecessors[-1 - len(receipts)]
+        log.warning("The receipt and the curve begin after job %d, which the coordinator has deleted.", deleted.number)
     return _Past(tuple(receipts), curves)
 
 
@@ -288,12 +282,13 @@ def _make_receipt(history: JobHistory, record: int, predecessors: tuple[Receipt,
         job_number=history.job.number,
         domain=history.chain.domain,
         spec=history.spec,
-        verifiers=history.job.terms.verifiers,
+        verifier=history.job.terms.verifier,
         allowed_workers=history.job.terms.allowed_workers,
-        threshold=history.job.terms.threshold,
         records=records,
-        statement=Statement.from_job(history.job, history.samples, history.verdict, fee_bps=fee_bps),
+        statement=Statement.from_job(history.job, history.positions, fee_bps=fee_bps),
         signers=list_signers(leases),
+        trusted_record=max((number for number in history.trusted_records if number <= record), default=0),
+        left_out_steps=history.count_left_out_steps(record),
         unaudited=tuple(history.unaudited_until(record)),
         due_records=history.due_records,
         predecessors=predecessors,
@@ -311,7 +306,6 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
     # If the coordinator has lost messages, the known steps may begin late or end early.
     first = metrics.get(first_logged_step, {})
     last = metrics.get(steps - 1, {})
-    failures = [history.describe_verdict()] if history.verdict.distrusts_model else []
     provenance = _describe_provenance(history, receipt)
     if past.receipts:
         provenance |= _describe_run(history, receipt, past, source)
@@ -324,8 +318,21 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
         last_loss=last.get("loss"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
         provenance=provenance,
-        warnings=(*failures, *receipt.warnings()),
+        warnings=_list_warnings(history, receipt),
     )
+
+
+def _list_warnings(history: JobHistory, receipt: Receipt) -> tuple[str, ...]:
+    """Return the warnings of a receipt, with a bad or tainted verdict, and what the receipt cannot show."""
+    warnings = []
+    if history.verdict.distrusts_model or history.verdict.state == "tainted":
+        warnings.append(history.describe_verdict())
+    warnings += receipt.warnings()
+    if receipt.audits is None and history.audits.overdue:
+        warnings.append(f"{history.audits.describe()} So false steps may have gone unseen.")
+    known_jobs = {earlier.job_id for earlier in receipt.predecessors}
+    warnings += [describe_tainted_predecessor(job) for job in history.tainted_predecessors if job.id not in known_jobs]
+    return tuple(warnings)
 
 
 def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str]:
@@ -338,7 +345,7 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
         # A class's name comes from a stranger's listing, so it must not be read as Markdown.
         "compute class": re.sub(r"[^\w .,()@+-]", " ", _describe_classes(history, receipt)),
         "replayed": "every step" if receipt.spec.audits_every_step else "only a sample of the steps",
-        "audits": " ".join(tally.describe() for tally in receipt.audits),
+        "audits": (receipt.audits or history.audits).describe(),
     }
     pool = history.chain.pools.find_pool(history.job)
     if pool:
@@ -376,7 +383,7 @@ def _describe_run(history: JobHistory, receipt: Receipt, past: _Past, source: Ru
     for job in receipts:
         rows[f"job {job.job_number}"] = (
             f"{format_count(job.steps, 'step')} of this model, at a learning rate of up to "
-            f"{job.spec.training.learning_rate:g}. It is {job.statement.verdict.describe()}."
+            f"{job.spec.training.learning_rate:g}. It is {job.verdict.describe()}."
         )
     return rows
 

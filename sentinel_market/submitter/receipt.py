@@ -13,12 +13,13 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from sentinel_market.engine.config.spec import Digest, StartSection
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
+from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord, Uint32
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
-from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.submitter.options import MAX_VERIFIERS
+from sentinel_market.protocol.settlement import Payroll
+from sentinel_market.protocol.verdict import Verdict, is_trusted, judge_run
+from sentinel_market.submitter.doubts import describe_job_doubts
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
@@ -28,7 +29,7 @@ from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
 
 RECEIPT_FILE: Final = "receipt.json"
-_OLDEST_VERSION: Final = 34
+_OLDEST_VERSION: Final = 35
 """The protocol version of the oldest receipt that can be read."""
 
 
@@ -47,22 +48,24 @@ def list_signers(leases: Iterable[Lease]) -> tuple[UpdateSigner, ...]:
 
 
 class Receipt(BaseModel):
-    """The content of `receipt.json`. The chain confirms the job, the verifiers, the records and the signers.
+    """The content of `receipt.json`. The chain confirms the job, the verifier, the records and the signers.
 
     Attributes:
         job_id: The job's id on the chain.
         job_number: The short number by which commands name the job.
-        domain: The chain and the contracts on which the job ran.
+        domain: The chain on which the job ran, and its court.
         spec: The job file.
-        verifiers: The accounts of the job's verifiers.
-        threshold: The number of them that must sign a record.
+        verifier: The account of the job's verifier.
         allowed_workers: The only accounts that could read the job's data. The list is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
-        statement: The job's verdict, books and samples when the result was written.
+        statement: The job's verdict, books, payroll and positions when the result was written.
         signers: The workers with steps in those records, with their keys.
-        unaudited: Steps that too few verifiers audited, by workers that failed an audit.
+        trusted_record: The number of the last of those records whose checkpoint was kept and `is_trusted`, or 0.
+        left_out_steps: The steps of those records that the loss check has left out. The chain cannot confirm them.
+        unaudited: Steps without the proof of an audit, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
-        audits: The owed and the proven audits of each verifier. They follow from the other fields.
+        audits: The verifier's owed and proven audits, which follow from the other fields. It is None for a swarm's
+            earlier checkpoint, because the chain does not say which records a settlement has covered.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
         predecessors: The receipts of the earlier jobs of its pool, oldest first. Each ends with its last record that
             is in this model, or with its acceptance if the run has discarded all its steps.
@@ -74,15 +77,16 @@ class Receipt(BaseModel):
     job_number: int
     domain: Domain
     spec: JobSpec
-    verifiers: Annotated[tuple[Address, ...], Field(max_length=MAX_VERIFIERS)]
-    threshold: int
+    verifier: Address
     allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
     statement: Statement
     signers: tuple[UpdateSigner, ...]
+    trusted_record: Uint32 = 0
+    left_out_steps: Uint32 = 0
     unaudited: tuple[UnauditedSteps, ...] = ()
     due_records: int
-    audits: tuple[AuditTally, ...] = ()
+    audits: AuditTally | None = None
     proofs: tuple[AuditMessage, ...] = ()
     predecessors: Annotated[tuple[Receipt, ...], Field(max_length=MAX_JOBS - 1, exclude_if=operator.not_)] = ()
 
@@ -96,6 +100,17 @@ class Receipt(BaseModel):
         """The checkpoint of the last record, as in `RunRecord.end`."""
         return self.spec.checkpoint_after(self.records[-1].cursors, self.records[-1].checkpoint)
 
+    @property
+    def false_updates(self) -> int:
+        """The job's false updates, or 0 if this checkpoint precedes the first failed pay period."""
+        payroll = self.statement.payroll
+        return 0 if is_trusted(payroll, len(self.records)) else payroll.false_updates
+
+    @property
+    def verdict(self) -> Verdict:
+        """The job's verdict, in which the false updates that the model has from earlier jobs count too."""
+        return judge_run(self.statement.verdict, sum(earlier.false_updates for earlier in self.predecessors))
+
     def steps_by_account(self) -> dict[str, int]:
         """Return the recorded steps of each worker in the run. In a pipeline, every stage counts each step."""
         paid = count_steps_by_lease(self.records)
@@ -107,18 +122,17 @@ class Receipt(BaseModel):
         return dict(steps)
 
     def warnings(self) -> tuple[str, ...]:
-        """Return the warnings about a cheat's unaudited steps, about missing proofs, and about held pay."""
-        warnings = [steps.describe(self.job_number, self.spec) for steps in self.unaudited]
-        warnings += [
-            f"{tally.describe()} So false steps may have gone unseen." for tally in self.audits if tally.overdue
-        ]
-        num_pending = sum(tally.pending for tally in self.audits)
-        if num_pending:
+        """Return the warnings about false, left-out and unaudited steps, about missing proofs, and about held pay."""
+        warnings = self._describe_doubts()
+        warnings += [steps.describe(self.job_number, self.spec) for steps in self.unaudited]
+        if self.audits and self.audits.overdue:
+            warnings.append(f"{self.audits.describe()} So false steps may have gone unseen.")
+        if self.audits and self.audits.pending:
             warnings.append(
-                f"This result lacks the proof of {format_count(num_pending, 'audit')}, which it lists as not due yet. "
-                f"For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
+                f"This result lacks the proof of {format_count(self.audits.pending, 'audit')}, which it lists as not "
+                f"due yet. For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
-        if any(sample.outcome is Outcome.PENDING for sample in self.statement.samples):
+        if self.spec.round_kind.has_pay_periods and self.statement.payroll.steps.held:
             warnings.append(
                 f"Job {self.job_number} is not settled yet, so its last audits may still find false steps or damage. "
                 f"For its verdict, run `sentinel job pull {self.job_number} FOLDER` again later."
@@ -134,19 +148,23 @@ class Receipt(BaseModel):
         Raises:
             MalformedError: A proof is invalid.
         """
-        ledger = AuditLedger(self.job_id, self.spec, self.verifiers, self.threshold)
+        ledger = AuditLedger(self.job_id, self.spec)
         for record in self.records:
             ledger.add_record(record)
         keys = {signer.worker: signer.key for signer in self.signers}
         counted = []
         for proof in proofs:
             update = open_proof(proof)
-            if update.signer == keys.get(update.message.worker) and ledger.is_recorded(update):
+            is_signed = update.signer == keys.get(update.message.worker)
+            if is_signed and proof.verifier == self.verifier and ledger.is_recorded(update):
                 ledger.add_proof(proof, update)
                 counted.append(proof)
         accounts = {signer.worker: signer.account for signer in self.signers}
-        audits = ledger.tally(self.statement.samples, accounts, due_records=self.due_records)
-        return self.model_copy(update={"audits": tuple(audits), "proofs": tuple(counted)})
+        owes_by_record = self.spec.audits_every_step or not self.spec.round_kind.has_pay_periods
+        audits = None
+        if owes_by_record or self.steps == self.statement.recorded_steps:
+            audits = ledger.tally(self.statement.passes, accounts, due_records=self.due_records)
+        return self.model_copy(update={"audits": audits, "proofs": tuple(counted)})
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""
@@ -155,12 +173,28 @@ class Receipt(BaseModel):
         rounds = []
         for number, record in enumerate(self.records, start=1):
             rounds.append(RecordedRound(number, plan, record))
-            plan = plan_round(self.job_id, self.spec, record, self.domain.record_digest(record))
+            plan = plan_round(self.job_id, self.spec, record, record.digest())
         return rounds
 
     def write(self, folder: Path) -> None:
         """Add the receipt to a result that is being written."""
         (folder / RECEIPT_FILE).write_text(self.model_dump_json(indent=1) + "\n", encoding="utf-8")
+
+    def _describe_doubts(self) -> list[str]:
+        payroll = self.statement.payroll
+        doubts = describe_job_doubts(
+            self.job_number,
+            self.spec,
+            payroll if self.false_updates else Payroll(),
+            self.records,
+            left_out_steps=self.left_out_steps,
+            trusted_record=self.trusted_record,
+        )
+        if payroll.false_updates and not self.false_updates:
+            doubts.append(
+                f"This model has only steps of job {self.job_number} from before its first failed pay period."
+            )
+        return doubts
 
 
 class _SpecVersion(BaseModel):
@@ -171,11 +205,6 @@ class _ReceiptVersion(BaseModel):
     """The part of a receipt that every release has."""
 
     spec: _SpecVersion
-
-
-def is_start(start: StartSection, end: StartSection) -> bool:
-    """Return whether a job starts where another has ended. A successor may set the other fields anew."""
-    return (start.checkpoint, start.steps) == (end.checkpoint, end.steps)
 
 
 def read_receipt(folder: Path) -> Receipt | None:

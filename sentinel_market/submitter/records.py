@@ -1,4 +1,4 @@
-"""Pure functions over a job's round records and its verifiers' messages.
+"""Pure functions over a job's round records and its verifier's messages.
 
 A position is the number of steps before a step. A swarm's round has one set of metrics, at the position of its last
 step. Cursors and positions count from 0, whereas records and steps count from 1 in messages to the user.
@@ -37,10 +37,15 @@ class RecordedRound:
         paid = range(replica.cursor, self.record.cursors[replica.replica])
         return paid if len(self.plan.cursors) == 1 else paid[:1]  # In a swarm, one update has all steps of the round.
 
+    def count_steps(self, replicas: Collection[int]) -> int:
+        """Return the steps that the record pays to the replicas with these indices. Other indices count nothing."""
+        steps = [after - before for before, after in zip(self.plan.cursors, self.record.cursors, strict=True)]
+        return sum(count for replica, count in enumerate(steps) if replica in replicas)
+
 
 @dataclass(frozen=True, kw_only=True)
 class UnauditedSteps:
-    """Recorded steps that too few verifiers audited, by a worker that failed an audit.
+    """Recorded steps without the proof of an audit, by a worker that failed an audit.
 
     Attributes:
         record: The number of the last record before the first of these steps.
@@ -54,7 +59,7 @@ class UnauditedSteps:
     def describe(self, job_number: int, spec: JobSpec) -> str:
         """Return the warning for the submitter. It names the steps, and the last checkpoint without them."""
         return (
-            f"Worker {short_address(self.account)} failed an audit, and too few verifiers confirmed its recorded "
+            f"Worker {short_address(self.account)} failed an audit, and the verifier has not confirmed its recorded "
             f"{describe_steps(self.steps, spec)}. So the model may hold false steps. To continue from the last "
             f"checkpoint before them, run `sentinel job pull {job_number} FOLDER --record {self.record}`, "
             "then `sentinel job continue FOLDER`. Without --keep-history, that checkpoint may be deleted by now."

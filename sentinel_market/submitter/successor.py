@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -19,12 +18,13 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.pool import MAX_JOBS, Pool
 from sentinel_market.protocol.successor import derive_successor
+from sentinel_market.protocol.verdict import describe_false_updates, is_trusted
 from sentinel_market.submitter.approval import parse_approval, plan_successor_terms
 from sentinel_market.submitter.books import find_current_job
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.job_handle import JobHandle, upload_job
-from sentinel_market.submitter.progress import find_absent_verifiers, find_settling_obstacle
+from sentinel_market.submitter.progress import find_settling_obstacle, is_verifier_absent
 from sentinel_market.submitter.quoting.pricing import total_cost
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.utils.amounts import show_amount
@@ -65,7 +65,7 @@ class SuccessorPlan:
             f"The successor trains {format_count(self.terms.steps, 'step')} after step {self.spec.start.steps:,}, at a "
             f"learning rate of {self.spec.training.learning_rate:g}. The pool pays up to {show_amount(self.budget)}, "
             f"and you pay only gas. A slot reserves a stake of {show_amount(self.terms.stake)}. "
-            f"Verifiers: {', '.join(self.terms.verifiers)}."
+            f"Verifier: {self.terms.verifier}."
         )
         return " ".join([opening, summary, *self.warnings])
 
@@ -77,7 +77,7 @@ def plan_successor(
     after: int | None,
     learning_rate: float | None,
     best: bool,
-    verifiers: Sequence[str],
+    verifier: str | None,
     stake: str | None,
     approval: str,
 ) -> SuccessorPlan:
@@ -94,14 +94,13 @@ def plan_successor(
     history = JobHandle(connection, _require_predecessor(pool, first).number).history()
     _await_verdict(history)
     pool = chain.pools.get_pool(pool.number)
-    terms = plan_successor_terms(chain, pool, verifiers=verifiers, stake=stake)
+    terms = plan_successor_terms(chain, pool, verifier=verifier, stake=stake)
     signature = parse_approval(pool, terms, approval)
 
-    is_unhealthy = history.verdict.distrusts_model or history.diverged
-    record = _choose_record(history, best=best or is_unhealthy)
+    record = _choose_record(history, best=best)
     spec = derive_successor(first, history.spec, record, steps=terms.steps, learning_rate=learning_rate)
     warnings = _list_warnings(history, record, terms)
-    if is_unhealthy and learning_rate is None:
+    if (history.job.payroll.damaged or history.diverged) and learning_rate is None:
         warnings.append("The same learning rate may damage the run again; consider a lower --learning-rate.")
     return SuccessorPlan(
         pool=pool,
@@ -134,7 +133,7 @@ def post_successor(connection: Connection, plan: SuccessorPlan) -> JobHandle:
 
 
 def _find_posted(pool: Pool, after: int | None) -> Job | None:
-    """Return the successor that a repeated request has posted already, unless its verifiers have rejected it."""
+    """Return the successor that a repeated request has posted already, unless its verifier has rejected it."""
     job = find_current_job(pool)
     if job is None or job.id == pool.jobs[0].id:
         return None
@@ -176,21 +175,24 @@ def _await_verdict(history: JobHistory) -> None:
     if not job.is_over:
         longest = format_duration(job.ends_at - job.time)
         log.warning("Waiting up to %s for the last record of job %d, and then for its audits.", longest, job.number)
-    elif not job.is_settled and not job.lacks_verifiers:
-        log.warning("Waiting for the last audits of job %d, unless its verifiers are gone.", job.number)
+    elif not job.is_settled and not job.lacks_verifier:
+        log.warning("Waiting for the last settlement of job %d, unless its verifier is gone.", job.number)
     while not history.job.is_settled:
-        if find_settling_obstacle(history, history.coordinator.get_statuses(job.id)):
+        if find_settling_obstacle(history.chain, history.job, history.coordinator.get_statuses(job.id)):
             return
         time.sleep(history.chain.network.poll_seconds)
         history.refresh()
 
 
 def _choose_record(history: JobHistory, *, best: bool) -> RoundRecord | None:
-    """Return the newest record whose checkpoint is kept, up to the best one if `best`. None means the job's start."""
+    """Return the newest record whose checkpoint is stored, or None for the job's start.
+
+    With `best`, and after a damaged, unreleased or diverged job, the record is no newer than the best trusted one.
+    """
     source = CheckpointSource(history.coordinator, history.job.id, history.spec)
     while True:
         number = max(history.checkpoint_records, default=0)
-        if best:
+        if best or history.verdict.distrusts_model or history.diverged:
             best_round = history.find_best_round()
             number = best_round.number if best_round else 0
         trained = [record for record in reversed(history.records[:number]) if record.total_steps]
@@ -201,13 +203,12 @@ def _choose_record(history: JobHistory, *, best: bool) -> RoundRecord | None:
 
 
 def _may_still_upload(history: JobHistory) -> bool:
-    """Return whether the verifiers may be uploading the last or the best checkpoint, as they do after a job's end."""
+    """Return whether the verifier may be uploading the last or the best checkpoint, as it does after a job's end."""
     job = history.job
-    if job.lacks_verifiers or job.time >= job.ends_at + history.spec.rounds.timeout_seconds:
+    if job.lacks_verifier or job.time >= job.ends_at + history.spec.rounds.timeout_seconds:
         return False
     statuses = history.coordinator.get_statuses(job.id)
-    absent = find_absent_verifiers(job, statuses, contact_seconds=history.chain.network.contact_seconds)
-    return len(absent) < len(job.terms.verifiers)
+    return not is_verifier_absent(job, statuses, contact_seconds=history.chain.network.contact_seconds)
 
 
 def _list_warnings(history: JobHistory, record: RoundRecord | None, terms: Terms) -> list[str]:
@@ -216,13 +217,19 @@ def _list_warnings(history: JobHistory, record: RoundRecord | None, terms: Terms
     num_lost = job.recorded_steps - (record.total_steps if record else 0)
     if num_lost:
         warnings.append(f"It leaves out the last {format_count(num_lost, 'step')} of job {job.number}.")
-    if record and history.unaudited_until(history.records.index(record) + 1):
+    number = history.records.index(record) + 1 if record else 0
+    if record and job.payroll.false_updates and not is_trusted(job.payroll, number):
+        warnings.append(
+            f"In job {job.number}, {describe_false_updates(job.payroll.false_updates)}, so the run stays tainted. "
+            "With --best, it starts before the first failed pay period."
+        )
+    if history.unaudited_until(number):
         warnings.append("Its checkpoint has unaudited steps of a worker that failed an audit.")
     if job.undecided_pay:
         warnings.append(f"Pay of {show_amount(job.undecided_pay)} is still held or frozen, and buys no steps.")
     online = {listing.account for listing in history.coordinator.get_listings() if listing.role == "verifier"}
-    if len(online.intersection(terms.verifiers)) < terms.threshold:
-        warnings.append("Too few of its verifiers are online to accept it; name others with --verifier.")
+    if terms.verifier not in online:
+        warnings.append("Its verifier is not online to accept it; name another with --verifier.")
     return warnings
 
 

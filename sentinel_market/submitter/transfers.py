@@ -41,7 +41,7 @@ _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 def upload_files(
     coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes, start_from: str = ""
 ) -> None:
-    """Upload the missing blobs. The job file comes last, because verifiers begin when they see it.
+    """Upload the missing blobs. The job file comes last, because the verifier begins when it sees it.
 
     Args:
         start_from: The id of a job from which the coordinator copies the starting checkpoint.
@@ -122,7 +122,7 @@ class ShardUpload:
 def fetch_start(history: JobHistory, *, download: bool = False) -> tuple[StartSection, tuple[Blob, ...]]:
     """Choose the checkpoint from which another job continues: the newest, or the best if the verdict demands that.
 
-    Verifiers store only some checkpoints at the coordinator. If the newest checkpoint is not stored, it is rebuilt here
+    The verifier stores only some checkpoints at the coordinator. If the newest one is not stored, it is rebuilt here
     from the updates. The newest stored checkpoint is used instead in two cases: the rebuilt checkpoint would be too
     large to upload, or the job is of an earlier protocol and has a stored checkpoint.
 
@@ -151,7 +151,7 @@ def fetch_start(history: JobHistory, *, download: bool = False) -> tuple[StartSe
                 return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
         log.warning(
             "Job %d has %d steps, and its newest stored checkpoint has %d. The new job starts from that checkpoint. "
-            "Verifiers store the last one when a job has ended.",
+            "The verifier stores the last one when a job has ended.",
             job.number,
             job.recorded_steps,
             stored.total_steps if stored else 0,
@@ -177,7 +177,7 @@ def fetch_adapter(history: JobHistory) -> Adapter:
     if not job.recorded_steps or not history.checkpoint_records:
         raise ConfigError(history.describe_missing_checkpoint())
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1], optimizer=False)
-    warnings = history.describe_unaudited()
+    warnings = [*history.describe_doubts(), *history.describe_unaudited()]
     if history.verdict.distrusts_model or history.verdict.state == "settling":
         warnings.append(history.describe_verdict())
     if job.recorded_steps < job.terms.steps:

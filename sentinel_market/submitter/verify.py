@@ -12,8 +12,9 @@ from pathlib import Path
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.protocol.rounds import count_steps_by_lease
-from sentinel_market.protocol.verdict import judge_job
-from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, is_start, list_signers, read_receipt
+from sentinel_market.protocol.verdict import describe_false_updates, is_trusted
+from sentinel_market.submitter.doubts import is_start
+from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
@@ -68,6 +69,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     ]
     current = None
     earlier_statements = []
+    false_updates = []
     unchecked_reason = "no network can be reached"
     try:
         if chain is not None:
@@ -76,6 +78,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
             if not problems:
                 earlier_statements = [(job, _read_statement(chain, job.job_id)) for job in receipt.predecessors]
             current = _read_statement(chain, receipt.job_id)
+            false_updates = _describe_false_updates(chain, receipt.job_id)
             unchecked_reason = ""
     except ChainMismatchError as error:
         unchecked_reason = str(error)
@@ -85,7 +88,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         sentences.append(f"NOT CHECKED: that a chain has this job and these records, because {unchecked_reason}.")
         sentences.append("For a stranger's folder, join its network first.")
     else:
-        sentences.append("The chain confirms the job's settings, verifiers, workers and records.")
+        sentences.append("The chain confirms the job's settings, verifier, workers and records.")
         if receipt.predecessors:
             sentences.append("It confirms the same for the earlier jobs, and that one pool has paid for them all.")
     if current:
@@ -94,6 +97,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         sentences += _compare_statements(receipt.job_number, receipt.statement, current)
     for earlier, actual in earlier_statements:
         sentences += _compare_statements(earlier.job_number, earlier.statement, actual)
+    sentences += false_updates
 
     if problems:
         return ResultCheck(problems=tuple(problems))
@@ -137,6 +141,9 @@ def _find_contradictions(receipt: Receipt) -> list[str]:
     contradictions = receipt.statement.find_contradictions(receipt.spec)
     if receipt.statement.recorded_steps < receipt.steps:
         contradictions.append("the pay of fewer steps than the model has")
+    trusted = receipt.trusted_record
+    if trusted > len(receipt.records) or (trusted and not is_trusted(receipt.statement.payroll, trusted)):
+        contradictions.append("a trusted checkpoint that its payroll does not allow")
     return differences + [f"{RECEIPT_FILE} states {contradiction}" for contradiction in contradictions]
 
 
@@ -153,8 +160,8 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     differences = []
     if job.terms.job_file != receipt.spec.digest() or job.terms.allowed_workers != receipt.allowed_workers:
         differences.append("the job on the chain has other settings")
-    if job.terms.verifiers != receipt.verifiers or job.terms.threshold != receipt.threshold:
-        differences.append("the job on the chain has other verifiers")
+    if job.terms.verifier != receipt.verifier:
+        differences.append("the job on the chain has another verifier")
     if tuple(chain.market.list_records(job)[: len(receipt.records)]) != receipt.records:
         return [*differences, "the job on the chain has other records"]
     leases = [chain.market.get_lease(job.id, worker) for worker in count_steps_by_lease(receipt.records)]
@@ -194,20 +201,34 @@ def _describe_predecessors(receipt: Receipt) -> list[str]:
 
 
 def _read_statement(chain: ChainClient, job_id: str) -> Statement:
-    """Return a job's statement as of now. The chain does not have the votes that can call a job damaged."""
+    """Return a job's statement as of now."""
     job = chain.market.get_job(job_id)
-    samples = chain.market.list_samples(job)
-    verdict = judge_job(job, voted_damaged=False)
-    return Statement.from_job(job, samples, verdict, fee_bps=chain.deployment.coordinator_fee_bps)
+    return Statement.from_job(job, chain.market.list_job_positions(job), fee_bps=chain.deployment.coordinator_fee_bps)
+
+
+def _describe_false_updates(chain: ChainClient, job_id: str) -> list[str]:
+    """Count the false updates of a job and its predecessors. A forger can leave out a job, or state it too early."""
+    job = chain.market.get_job(job_id)
+    return [
+        f"By the chain, {describe_false_updates(other.payroll.false_updates)} in job {other.number}. "
+        f"Only checkpoints before its record {other.payroll.first_suspect_round} precede all failed pay periods."
+        for other in (*list_predecessors(chain, job), job)
+        if other.payroll.false_updates
+    ]
 
 
 def _describe_statement(receipt: Receipt) -> list[str]:
-    statement = receipt.statement
-    return [
-        f"By its receipt, job {receipt.job_number} is {statement.verdict.describe()}.",
-        f"Its books balance. The workers' pay: {statement.books}.",
-        *(tally.describe() for tally in receipt.audits if not tally.overdue),  # The others get a warning.
+    sentences = [
+        f"By its receipt, job {receipt.job_number} is {receipt.verdict.describe()}.",
+        f"Its books balance. The workers' pay: {receipt.statement.books}.",
     ]
+    if receipt.audits is None:
+        sentences.append(
+            "NOT CHECKED: that its verifier has proven its audits, which only its newest checkpoint shows."
+        )
+    elif not receipt.audits.overdue:  # Otherwise there is a warning.
+        sentences.append(receipt.audits.describe())
+    return sentences
 
 
 def _compare_statements(job_number: int, stated: Statement, current: Statement) -> list[str]:
@@ -218,7 +239,4 @@ def _compare_statements(job_number: int, stated: Statement, current: Statement) 
         sentences = [f"Job {job_number} has moved on since this result. The workers' pay is now: {current.books}."]
     if current.verdict.has_failed and current.verdict != stated.verdict:
         sentences.append(f"By the chain, job {job_number} is {current.verdict.describe()}.")
-    elif stated.samples and stated.verdict.state == "success":
-        command = f"`sentinel job show {job_number}`"
-        sentences.append(f"NOT CHECKED: that no verifier's vote calls job {job_number} damaged. {command} tells.")
     return sentences

@@ -156,7 +156,7 @@ class LocalRun:
         self._stop_training()
 
     def _is_damaged(self) -> bool:
-        """Return whether most updates were left out in each of the newest rounds, as when verifiers end a swarm."""
+        """Return whether most updates were left out in each of the newest rounds, as when a verifier ends a swarm."""
         parallelism = self.spec.parallelism
         round_starts = range(0, self.steps, self._round_steps)[-HARMFUL_ROUNDS:]
         for start in round_starts:

@@ -1,4 +1,4 @@
-"""The cases of a job: its published reports, with the other verifiers' rulings and the court's slashes.
+"""The cases of a job: its published reports, with the judges' rulings and the court's slashes.
 
 A judge proves its replay with the *replay key*, which follows from the digest of the step's true outputs. Nobody
 publishes that digest, and the report has only the key's address. A judge that upholds without the proof is *blind*.
@@ -26,7 +26,7 @@ class Case:
     Attributes:
         id: The report's digest.
         signature: The reporter's signature of `id` in hex, or None if only the chain still has the case.
-        rulings: The first ruling of each other verifier, in the order of the feed, except those of `blind_judges`.
+        rulings: The first ruling of each judge, in the order of the feed, except those of `blind_judges`.
         slash: The slash that the court has executed, or None.
         blind_judges: The accounts that have upheld the report without a proof of their replay.
     """
@@ -82,7 +82,7 @@ def collect_cases(messages: Iterable[Signed[Message]], slashes: Iterable[Slash],
     """Return the cases in a job's feed and on the chain, oldest first.
 
     A report or a countersignature that the message's own key has not signed is ignored. Whether that key may act for
-    the account is not checked here. Several verifiers can report the same lease, and once one report has led
+    the account is not checked here. A verifier that restarts can report a lease again. Once one report has led
     to a slash, the other reports are left out unless they were refused or have a blind judge.
     """
     reports: dict[str, tuple[Report, str | None]] = {}

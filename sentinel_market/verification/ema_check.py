@@ -16,7 +16,7 @@ https://arxiv.org/abs/2603.03592. The paper's detector maps to the code as follo
 | tainted microbatches, against cascading flags | `run_ema_check` |
 | thresholds that adapt to the false positive rate | `_adapt_fences` |
 
-The other metrics are our own. They are in `ema_metrics`, `pipeline_metrics` and `own_rows`.
+The other metrics are our own. They are in `ema_metrics` and `pipeline_metrics`.
 
 The paper bans a worker after several flags. Here a flag only sends the step to an audit, so a false positive costs the
 verifier one audit and an honest worker nothing. The audit also tells the EMA check exactly which flags were false.
@@ -63,9 +63,6 @@ MAX_FENCE = 12.0
 STEP_EXPONENT = 0.75
 """An update of n local steps is divided by n ** STEP_EXPONENT, because its norm grows between sqrt(n) and n."""
 
-OWN_ROWS_COSINE = "own_rows_cosine"
-"""The name of the metric of `own_rows`. It compares the updates of one round, so it is not in `METRICS`."""
-
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
 # A swarm's window spans this many rounds, because the tensors of one round share their weights and vary too little.
@@ -92,8 +89,6 @@ class EmaFlag:
     upper: float
 
     def __str__(self) -> str:
-        if self.metric == OWN_ROWS_COSINE:
-            return f"the own-rows cosine of the update scores {self.value:.3g}, below {self.lower:.3g}"
         value = self.value
         side, threshold = ("below", self.lower) if value < self.lower else ("above", self.upper)
         if METRICS[self.metric].is_logarithm:

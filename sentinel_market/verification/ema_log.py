@@ -1,7 +1,7 @@
 """A log of the EMA check's recent metrics, for the plots on the web page. No decision depends on it.
 
-`verifier.steps.checker` calls `log_step` for each step. A finding carries the result of `build_history`, and a vote
-carries the result of `summarize_round`.
+`verifier.steps.checker` calls `log_step` for each step. A finding carries the result of `build_history`, and a round's
+message carries the result of `summarize_round`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, EmaHistory, encode_ema_value
-from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, EmaFlag, EmaResult
+from sentinel_market.verification.ema_check import EmaFlag, EmaResult
 from sentinel_market.verification.ema_metrics import METRICS, TensorStream
 
 SUMMARY_METRICS: Final = ("l1", "cosine", "token_cosine", "target_cosine")
-"""The metrics that votes publish: the L1 distance to the EMA, which all stages have, and a pipeline's cosines."""
+"""The metrics in a round's message: the L1 distance to the EMA, which all stages have, and a pipeline's cosines."""
 
 
 class MetricValue(NamedTuple):
@@ -59,9 +59,6 @@ def log_step(log: EmaLog, cursor: int, ema_result: EmaResult) -> EmaLog:
 
 def build_history(log: EmaLog, stage: int, flag: EmaFlag | None) -> EmaHistory:
     """Return the history of the flagged metric. Without a flag, take the stage's metric with the largest excursion."""
-    if flag and flag.metric == OWN_ROWS_COSINE:  # This metric has no history, and no upper threshold.
-        point = (max(log), encode_ema_value(flag.value), encode_ema_value(flag.lower), None)
-        return EmaHistory(stage=stage, tensor=flag.stream.kind, metric=flag.metric, is_logarithm=False, points=(point,))
     stream, metric = (flag.stream, flag.metric) if flag else _find_largest_excursion(log, stage)
     values = [(cursor, step[stream, metric]) for cursor, step in log.items() if (stream, metric) in step]
     return _to_history(stream, metric, values)

@@ -8,22 +8,22 @@ from __future__ import annotations
 from typing import Final
 
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.protocol.messages import Finding
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case
 
 _SENTENCES: Final[dict[str, str]] = {
     # The contracts' events, by `protocol.history.Event.kind`
     "posted": "{account} submitted the job with {amount} in escrow",
-    "accepted": "The verifiers accepted the job",
+    "accepted": "The verifier accepted the job",
     "claimed": "Worker {account} claimed slot {slot}",
     "round": "The round up to step {steps:,} was recorded, with {amount} for its workers",
-    "sample_passed": "The sample of worker {account} passed, so {amount} was released",
-    "sample_failed": "The sample of worker {account} failed, so {amount} was frozen",
-    "sample_spoiled": "Another stage spoiled the sample of worker {account}, so {amount} was burnt",
-    "sample_damaged": "The sample of worker {account} began from damaged weights, so {amount} was frozen",
-    "sample_returned": "The network's owner returned {amount} of worker {account} to the submitter",
-    "sample_granted": "The network's owner released {amount} to worker {account}",
+    "pay_passed": "The work of worker {account} passed its audit, so {amount} was released",
+    "pay_failed": "An update of worker {account} failed its replay, so {amount} was frozen",
+    "pay_spoiled": "Another stage spoiled a pay period of worker {account}, so {amount} was burnt",
+    "pay_damaged": "A pay period of worker {account} began from damaged weights, so {amount} was frozen",
+    "pay_returned": "The network's owner returned {amount} of worker {account} to the submitter",
+    "pay_granted": "The network's owner released {amount} to worker {account}",
     "left": "Worker {account} left slot {slot}",
     "dropped": "Worker {account} was dropped from slot {slot}",
     "slashed": "Worker {account} was slashed by {amount}, and banned",
@@ -38,7 +38,7 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
     Trigger.LEFT_OUT: "Worker {account} was audited because its update raised the loss",
     Trigger.FOLLOW_UP: "Worker {account} was audited to follow up on another check",
-    "finding": "A verifier refused the result of worker {account}",
+    "finding": "The verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
     "report": "Verifier {account} signed a report against worker {worker}",
     "upheld": "Verifier {account} replayed the step, and countersigned",
@@ -47,7 +47,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "blind": "Verifier {account} signed blind: its ruling does not prove that it replayed the step",
     "unproven": "The slash has the signature of verifier {account}, but the coordinator holds no proof of its replay",
     # A case's state: before its slash, and after it
-    "open": "A report against worker {worker} awaits another verifier's replay",
+    "open": "A report against worker {worker} awaits a judge's replay",
     "transaction": "The slash is transaction {transaction}",
 }
 
@@ -70,8 +70,8 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
     return sentence + "."
 
 
-def describe_finding(finding: FindingMessage, worker: str) -> list[str]:
-    """Return two sentences: why a verifier checked this worker's step, and what it found."""
+def describe_finding(finding: Finding, worker: str) -> list[str]:
+    """Return two sentences: why the verifier checked this worker's step, and what it found."""
     return [
         describe_event(finding.trigger, worker, reason=finding.details),
         describe_event("finding", worker, reason=finding.reason),

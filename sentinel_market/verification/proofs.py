@@ -5,7 +5,7 @@
 2. A verifier's replay yields the same key. The verifier signs its account and the update with that key (`make_proof`).
 3. Anybody can check that *proof* without the model (`open_proof`). The proof is of no use to another verifier.
 
-`verification.ledger` compares the proofs with the audits that each verifier owes.
+`verification.ledger` compares the proofs with the audits that a job's verifier owes.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,23 +16,23 @@ from sentinel_market.protocol.market import (
     LeaseId,
     Report,
     RoundRecord,
-    Settlement,
     Slash,
     Terms,
     coordinator_fee,
 )
-from sentinel_market.protocol.settlement import Outcome, Position, Sample
+from sentinel_market.protocol.settlement import Position, Settlement
 from sentinel_market.protocol.signing import recover
 from sentinel_market.protocol.waits import MAX_RECORD_TIMES
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.errors import MalformedError, TransactionRejectedError
 from testbed.memory_chain.job import PostedJob
-from testbed.memory_chain.samples import UNDECIDED
+from testbed.memory_chain.sender import MemoryClient
 from testbed.memory_chain.vault import Books, require
 
 JOB = "1" * 64
 SUBMITTER = "0x" + "1" * 40
 COORDINATOR = "0x" + "2" * 40
+OWNER = "0x" + "3" * 40
 CONTACT_SECONDS = 60
 MIN_HOLD_SECONDS = 120
 GRACE_SECONDS = 3600
@@ -41,16 +40,18 @@ SLASHABLE_SECONDS = 40_000
 MAX_HELD_SLOTS = 64
 MAX_RESERVING_JOBS = 64
 REWARD_DIVISOR = 5
+SIGNATURE_BYTES = 65
 _CONTRACT = "0x" + "1" * 40
 
 
 class MemoryChain:
-    """The `ChainClient` of all parties. It is its own market, registry, vault and court.
+    """The state of the chain, and a `ChainClient` that may send for any party. `connect` gives a party its own client.
 
-    Views ignore their `block` and show the present. Records and samples are listed as of the `Job` that is passed.
+    It is its own market, registry, vault and court. Views ignore their `block` and show the present. Only records are
+    listed as of the `Job` that is passed.
 
     Args:
-        terms: If given, their verifiers are admitted, and `SUBMITTER` posts them as the job `JOB`.
+        terms: If given, their verifier is admitted, and `SUBMITTER` posts them as the job `JOB`.
         constants: Replace fields of `deployment`, such as `coordinator_fee_bps`.
 
     Attributes:
@@ -62,7 +63,7 @@ class MemoryChain:
     def __init__(self, terms: Terms | None, clock: Clock, **constants: Any) -> None:
         self.market = self.registry = self.vault = self.court = self
         self.pools = SimpleNamespace(find_pool=lambda _job: None, find_pool_number=lambda _job: None)
-        self.domain = Domain(chain_id=1, market=_CONTRACT, court=_CONTRACT)
+        self.domain = Domain(chain_id=1, court=_CONTRACT)
         contracts = dict.fromkeys(CONTRACTS, _CONTRACT)
         self.network = Network(chain_id=1, contracts=contracts, abi_version="", rpc=(), contact_seconds=CONTACT_SECONDS)
         self.deployment = SimpleNamespace(
@@ -80,6 +81,7 @@ class MemoryChain:
         self.books = Books()
         self.stakes = self.books.stakes
         self.hot_keys: dict[str, str] = {}
+        self.owner_account = OWNER
         self.admitted: list[str] = []
         self.removed_at: dict[str, int] = {}
         self.jobs: dict[str, PostedJob] = {}
@@ -87,7 +89,7 @@ class MemoryChain:
         self._clock = clock
         self._block = 0
         if terms is not None:
-            self.admitted.extend(terms.verifiers)
+            self.admitted.append(terms.verifier)
             self.post_job(terms, job_id=JOB)
 
     @property
@@ -104,11 +106,18 @@ class MemoryChain:
         """The records of `JOB`."""
         return self.jobs[JOB].records
 
+    def connect(self, address: str) -> MemoryClient:
+        """Return the client whose transactions are sent by this account or hot key."""
+        return MemoryClient(self, address)
+
+    def acts_for(self, account: str, key: str) -> bool:
+        return key in (account, self.hot_keys.get(account))
+
     def append(self, record: RoundRecord) -> None:
         """Take any record without a check. Its cursors become the job's recorded steps, whatever its work is."""
         self._mine()
         job = self.jobs[record.job]
-        job.append(record, self.domain.record_digest(record))
+        job.append(record)
         job.recorded_steps = record.total_steps
 
     def head_time(self) -> int:
@@ -205,8 +214,12 @@ class MemoryChain:
         positions = [job.describe_position(account) for job in self.jobs.values() if account in job.reservations]
         return [position for position in positions if position.reserved]
 
-    def list_samples(self, job: Job, first: int = 1) -> list[Sample]:
-        return self.jobs[job.id].samples.list_at(job, first)
+    def list_job_positions(self, job: Job) -> list[Position]:
+        posted = self.jobs[job.id]
+        return [posted.describe_position(account) for account in posted.reservations]
+
+    def has_settlement(self, job_id: str, number: int, *, block: int | None = None) -> bool:
+        return job_id in self.jobs and number in self.jobs[job_id].settlements
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         return next(self.iter_records(job), None)
@@ -231,8 +244,7 @@ class MemoryChain:
         return times[::-1] or [job.posted_at]
 
     def compute_budget(self, terms: Terms) -> int:
-        per_verifier = terms.verifier_price * terms.steps + terms.start_fee
-        pay = terms.price * terms.stages * terms.steps + per_verifier * len(terms.verifiers)
+        pay = (terms.price * terms.stages + terms.verifier_price) * terms.steps + terms.start_fee
         return pay + coordinator_fee(pay, self.deployment.coordinator_fee_bps) + terms.storage_fee
 
     def find_missing_stake(self, job_id: str, account: str) -> int:
@@ -244,7 +256,7 @@ class MemoryChain:
     # The market's transactions.
 
     def post_job(self, terms: Terms, salt: bytes = b"", *, submitter: str = SUBMITTER, job_id: str = "") -> str:
-        require(all(map(self.is_admitted, terms.verifiers)), "NotAdmitted")
+        require(self.is_admitted(terms.verifier), "NotAdmitted")
         job_id = job_id or digest_blob(repr((terms, submitter, salt)).encode())
         require(job_id not in self.jobs, "JobExists")
         self.jobs[job_id] = PostedJob(self, job_id, terms, submitter=submitter)
@@ -286,15 +298,13 @@ class MemoryChain:
         require(self.head_time() >= held_until, "TooEarlyToLeave")
         job.leave(lease)
 
-    def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> SimpleNamespace:
-        job = self._require_job(record.job)
+    def close_round(self, record: RoundRecord) -> SimpleNamespace:
+        job = self._require_verified_job(record.job)
         terms = job.terms
         require(self.head_time() < job.find_end(), "JobHasEnded")
         require(record.parent == job.newest_record, "WrongParent")
         lists = record.work, record.roster, record.cursors, record.dropped, record.faulty
         require(max(map(len, lists)) <= terms.stages * terms.replicas, "RecordTooLarge")
-        digest = self.domain.record_digest(record)
-        self._require_signed(digest, terms.verifiers, signatures, threshold=terms.threshold)
         steps_by_stage = job.steps_by_stage.copy()
         for work in record.work:
             require(work.worker in job.leases, "UnknownLease")
@@ -302,43 +312,36 @@ class MemoryChain:
             require(max(steps_by_stage.values()) <= terms.steps, "TooManySteps")
         require(all(lease in job.leases for lease in record.dropped), "UnknownLease")
         receipt = self._mine()
-        job.append(record, digest)
+        job.append(record)
         return receipt
 
-    def settle(self, settlement: Settlement, signatures: Sequence[bytes]) -> SimpleNamespace:
-        job = self._require_job(settlement.job)
-        require(1 <= settlement.sample <= len(job.samples), "UnknownSample")
-        sample = job.samples.get(settlement.sample)
-        require(sample.is_closed or self.head_time() >= job.find_end(), "SampleIsOpen")
-        require(sample.outcome == Outcome.PENDING, "AlreadySettled")
-        fits = (settlement.worker, settlement.steps) == (sample.worker, sample.steps)
-        require(fits and Outcome.PASSED <= settlement.outcome <= Outcome.DAMAGED, "WrongSettlement")
-        digest = self.domain.settlement_digest(settlement)
-        self._require_signed(digest, job.terms.verifiers, signatures, threshold=job.terms.threshold)
+    def settle(self, job_id: str, settlements: Sequence[Settlement]) -> SimpleNamespace:
+        job = self._require_verified_job(job_id)
+        new_numbers = {settlement.number for settlement in settlements} - job.settlements.keys()
+        require(len(new_numbers) == len(settlements), "AlreadySettled")
         receipt = self._mine()
-        job.settle(sample, settlement.outcome)
+        for settlement in settlements:
+            job.settle(settlement)
         return receipt
 
-    def resolve_sample(self, job_id: str, number: int, *, release: bool) -> SimpleNamespace:
+    def resolve_pay(self, job_id: str, account: str, *, frozen: bool, release: bool) -> SimpleNamespace:
         job = self._require_job(job_id)
         require(self.head_time() >= job.find_end() + self.deployment.slashable_period, "TooEarlyToResolve")
-        require(1 <= number <= len(job.samples), "UnknownSample")
-        sample = job.samples.get(number)
-        require(sample.outcome in UNDECIDED, "AlreadySettled")
+        source = "frozen" if frozen else "held"
+        steps = getattr(job.describe_position(account).steps, source)
+        require(steps > 0, "NothingToResolve")
         receipt = self._mine()
-        job.decide(sample, Outcome.GRANTED if release else Outcome.RETURNED)
+        job.decide(account, steps, source=source, target="released" if release else "returned")
         return receipt
 
     # The court.
 
     def slash(self, report: Report, signature: bytes, countersignatures: Mapping[str, bytes]) -> SimpleNamespace:
         require(len(countersignatures) == self.deployment.countersignatures, "WrongCountersignerCount")
-        require(all(map(self.is_admitted, countersignatures)), "NotAdmitted")
-        require(report.reporter not in countersignatures, "ReporterCannotCountersign")
         case, signers = self.domain.report_digest(report), [report.reporter, *countersignatures]
-        self._require_signed(case, signers, [signature, *countersignatures.values()], threshold=len(signers))
+        self._require_signed(case, signers, [signature, *countersignatures.values()])
         lease, job = self.get_lease(report.job, report.accused), self.jobs[report.job]
-        require(report.reporter in job.terms.verifiers, "NotVerifierOfJob")
+        require(report.reporter == job.terms.verifier, "NotVerifierOfJob")
         require(report.key == lease.key, "WrongKey")
         require(not job.reservations[lease.worker].slashed, "AlreadySlashed")
         require(self.head_time() < lease.slashable_until, "NoLongerSlashable")
@@ -373,19 +376,25 @@ class MemoryChain:
         require(job_id in self.jobs, "UnknownJob")
         return self.jobs[job_id]
 
+    def _require_verified_job(self, job_id: str) -> PostedJob:
+        job = self._require_job(job_id)
+        require(self.is_admitted(job.terms.verifier), "NotAdmitted")
+        return job
+
     def _require_open_job(self, job_id: str) -> PostedJob:
         job = self._require_job(job_id)
         require(self.head_time() < min(job.closes_at, job.find_end()), "JobIsClosed")
         return job
 
-    def _require_signed(
-        self, digest: str, accounts: Sequence[str], signatures: Sequence[bytes], *, threshold: int
-    ) -> None:
-        require(len(signatures) == len(accounts), "WrongSignatureCount")
-        keys = set()
+    def _require_signed(self, digest: str, accounts: Sequence[str], signatures: Sequence[bytes]) -> None:
+        keys: list[str] = []
         for account, signature in zip(accounts, signatures, strict=True):
-            with suppress(MalformedError):
+            require(len(signature) == SIGNATURE_BYTES, "ECDSAInvalidSignatureLength")
+            try:
                 key = recover(bytes.fromhex(digest), signature)
-                if account in self.admitted and key in (account, self.hot_keys.get(account)):
-                    keys.add(key)
-        require(len(keys) >= threshold, "TooFewSignatures")
+            except MalformedError:
+                raise TransactionRejectedError("ECDSAInvalidSignature", "the signature is not valid") from None
+            require(self.is_admitted(account), "NotAdmitted")
+            require(self.acts_for(account, key), "NotAuthorized")
+            require(account not in accounts[: len(keys)] and key not in keys, "DuplicateSigner")
+            keys.append(key)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from sentinel_market.protocol.market import (
@@ -17,8 +17,8 @@ from sentinel_market.protocol.market import (
     Work,
     coordinator_fee,
 )
-from sentinel_market.protocol.settlement import NEVER, Outcome, Payroll, Position, Sample, StepTotals
-from testbed.memory_chain.samples import PAY_STATES, SampleQueue
+from sentinel_market.protocol.settlement import NEVER, Outcome, Payroll, Position, Settlement, StepTotals
+from testbed.memory_chain.payroll import PAY_STATES, count_settlement, move_steps
 from testbed.memory_chain.vault import require
 
 if TYPE_CHECKING:
@@ -30,15 +30,18 @@ RECORDS_AFTER_LEAVING = 2
 
 @dataclass
 class Reservation:
-    """The stake of one account in the job.
+    """The pay and the stake of one account in the job.
 
     Attributes:
         slots: The most slots that the account has held at once while the reservation has lasted.
         burnt_deposits: Their amount since the newest claim.
-        locked_until: The end of the slashable period after a failed sample or a faulty drop.
+        locked_until: The end of the slashable period after a failed settlement or a faulty drop.
         left_at, awaited_round: When a lease last left a swarm, and the last record that can have an update of it.
     """
 
+    steps: StepTotals = field(default_factory=StepTotals)
+    held_since: int = 0
+    passes: int = 0
     slots: int = 0
     open_leases: int = 0
     burnt_deposits: int = 0
@@ -52,9 +55,10 @@ class PostedJob:
     """The state of a job. `MemoryChain` checks a transaction before it calls a method that changes the state.
 
     Attributes:
-        closes_at, ends_at: Upper bounds, because the removal of a verifier can end the job earlier. See `find_end`.
+        closes_at, ends_at: Upper bounds, because the removal of the verifier can end the job earlier. See `find_end`.
         leases: As they are stored. `describe_lease` adds what follows from the job's end and from bans.
-        verified_steps: The steps of all stages for which a swarm's verifiers have been paid.
+        verified_steps: The steps of all stages for which the verifier has been paid.
+        settlements: Those that have applied, by their number and in the order of their transactions.
     """
 
     def __init__(self, chain: MemoryChain, job_id: str, terms: Terms, *, submitter: str) -> None:
@@ -64,9 +68,9 @@ class PostedJob:
         self.closes_at = self.ends_at = min(self.posted_at + chain.deployment.acceptance_period, terms.deadline)
         self.budget = chain.compute_budget(terms)
         self.paid = self.fees = self.refund = 0
-        self.accepted_at = self.settled_at = 0
+        self.accepted_at = 0
         self.recorded_steps = self.verified_steps = 0
-        self.refunded = self.damaged = False
+        self.refunded = False
         self.records: list[RoundRecord] = []
         self.record_times: dict[int, int] = {}
         self.newest_record = job_id
@@ -74,25 +78,16 @@ class PostedJob:
         self.leases: dict[LeaseId, Lease] = {}
         self.newest_leases: dict[int, LeaseId] = {}
         self.reservations: dict[str, Reservation] = {}
-        self.samples = SampleQueue()
+        self.payroll = Payroll()
+        self.settlements: dict[int, Settlement] = {}
         self._chain = chain
 
     def find_end(self) -> int:
         """Return the time from which the job takes no more records."""
-        removals = sorted(self._chain.removed_at.get(account, NEVER) for account in self.terms.verifiers)
-        return int(min(self.ends_at, removals[-self.terms.threshold]))
+        return int(min(self.ends_at, self._chain.removed_at.get(self.terms.verifier, NEVER)))
 
     def describe(self) -> Job:
         now, ends_at = self._chain.head_time(), self.find_end()
-        has_ended = now >= ends_at
-        payroll = Payroll(
-            steps=StepTotals(**self.samples.steps),
-            num_samples=len(self.samples),
-            closed_samples=len(self.samples) if has_ended else self.samples.num_closed,
-            next_closing_at=NEVER if has_ended else self.samples.next_closing_at(self.terms, self.recorded_steps),
-            settled_at=self.settled_at,
-            damaged=self.damaged,
-        )
         return Job(
             id=self.id,
             number=self.number,
@@ -103,13 +98,13 @@ class PostedJob:
             accepted_at=self.accepted_at,
             closes_at=min(self.closes_at, ends_at),
             ends_at=ends_at,
-            lacks_verifiers=ends_at < self.ends_at,
+            lacks_verifier=ends_at < self.ends_at,
             claimed=bool(self.leases),
             refunded=self.refunded,
             refund=self.refund,
             budget=self.budget,
             paid=self.paid,
-            payroll=payroll,
+            payroll=self.payroll,
             recorded_steps=self.recorded_steps,
             rounds=len(self.records),
             newest_record=self.newest_record,
@@ -131,7 +126,7 @@ class PostedJob:
         reservation = self.reservations[lease.worker]
         if reservation.slashed:
             slashable_until = 0
-        elif self.samples.steps_of[lease.worker]["held"]:
+        elif reservation.steps.held:
             slashable_until = NEVER
         else:
             slashable_until = max(ends_at + self._chain.deployment.slashable_period, reservation.locked_until)
@@ -144,10 +139,11 @@ class PostedJob:
         return Position(
             job=self.id,
             worker=worker,
-            steps=StepTotals(**self.samples.steps_of[worker]),
+            steps=reservation.steps,
             reserved=reservation.slots * self.terms.stake if is_reserved else 0,
             reserved_until=reserved_until if is_reserved else 0,
-            newest_sample=self.samples.newest.get(worker, 0),
+            held_since=reservation.held_since if reservation.steps.held else 0,
+            passes=reservation.passes,
             slashed=reservation.slashed,
         )
 
@@ -187,47 +183,50 @@ class PostedJob:
             reservation.left_at = self._chain.head_time()
             reservation.awaited_round = len(self.records) + RECORDS_AFTER_LEAVING
 
-    def append(self, record: RoundRecord, digest: str) -> None:
+    def append(self, record: RoundRecord) -> None:
         now, terms = self._chain.head_time(), self.terms
         self.records.append(record)
         self.record_times[len(self.records)] = now
-        self.newest_record = digest
+        self.newest_record = record.digest()
         if len(self.records) == 1:
             self.accepted_at = now
             self._schedule_close()
-            self._pay_verifiers(terms.start_fee)
+            self._pay_verifier(terms.start_fee)
         if record.last:
             self.closes_at, self.ends_at = min(self.closes_at, now), now
 
-        steps_before = self.recorded_steps
         for work in record.work:
             self._record_work(work)
-        self.recorded_steps = max([steps_before, *self.steps_by_stage.values()])
-        if terms.is_swarm:
-            block = self._chain.block_number()
-            self.samples.close_due(terms, self.recorded_steps, round_number=len(self.records), now=now, block=block)
-        else:
-            self._pay_verifiers(terms.verifier_price * (self.recorded_steps - steps_before))
+        self.recorded_steps = max([self.recorded_steps, *self.steps_by_stage.values()])
         self._pay_coordinator()
         for lease_id in record.dropped:
             self._drop(lease_id, is_faulty=lease_id in record.faulty)
 
-    def settle(self, sample: Sample, outcome: Outcome) -> None:
-        if outcome == Outcome.FAILED:
-            self._lock(sample.worker)
-        if outcome == Outcome.DAMAGED:
-            self.damaged = True
-        self._pay_for_verifying(sample.steps)
-        self.decide(sample, outcome)
+    def settle(self, settlement: Settlement) -> None:
+        self.settlements[settlement.number] = settlement
+        self.payroll = count_settlement(self.payroll, settlement)
+        reservation = self.reservations.get(settlement.worker, Reservation())
+        steps = min(settlement.steps, reservation.steps.held)
+        if not steps:
+            return
+        reservation.held_since = self._chain.head_time()
+        if settlement.outcome == Outcome.PASSED:
+            reservation.passes += 1
+        if settlement.outcome == Outcome.FAILED:
+            self._lock(settlement.worker)
+        self._pay_for_verifying(steps)
+        self.decide(settlement.worker, steps, source="held", target=PAY_STATES[settlement.outcome])
 
-    def decide(self, sample: Sample, outcome: Outcome) -> None:
-        """Give a sample its outcome, and move its pay. Returned pay stays in escrow until the next refund."""
-        self.samples.decide(sample, outcome, self._chain.block_number())
-        self.settled_at = self._chain.head_time()
-        pay = sample.steps * self.terms.price
-        if PAY_STATES[outcome] == "released":
-            self._pay(sample.worker, pay)
-        elif PAY_STATES[outcome] == "burnt":
+    def decide(self, worker: str, steps: int, *, source: str, target: str) -> None:
+        """Move held or frozen pay. Returned pay stays in escrow until the next refund."""
+        if not steps:
+            return
+        self._count(worker, steps, source=source, target=target)
+        self.payroll = replace(self.payroll, settled_at=self._chain.head_time())
+        pay = steps * self.terms.price
+        if target == "released":
+            self._pay(worker, pay)
+        elif target == "burnt":
             self.paid += pay
             self._chain.books.burn(pay)
         self._pay_coordinator()
@@ -237,61 +236,51 @@ class PostedJob:
         lease = self.leases[lease_id] = replace(self.leases[lease_id], slashed=True)
         reservation = self.reservations[lease.worker]
         reservation.slashed = True
-        self._pay_for_verifying(self.samples.steps_of[lease.worker]["held"])
-        for sample in self.samples.list_undecided(lease.worker):
-            self.decide(sample, Outcome.RETURNED)
+        self._pay_for_verifying(reservation.steps.held)
+        self.decide(lease.worker, reservation.steps.held, source="held", target="returned")
+        self.decide(lease.worker, reservation.steps.frozen, source="frozen", target="returned")
         return reservation.slots * self.terms.stake // 2
 
     def pay_refund(self) -> None:
         """Credit the submitter with all that the held and the frozen pay cannot claim."""
-        held, frozen = self.samples.steps["held"], self.samples.steps["frozen"]
-        for_verifiers = self._price_verifying(held) * len(self.terms.verifiers)
-        highest_pay = self.paid + (held + frozen) * self.terms.price + for_verifiers
+        held, frozen = self.payroll.steps.held, self.payroll.steps.frozen
+        highest_pay = self.paid + (held + frozen) * self.terms.price + self._price_verifying(held)
         amount = self.budget - highest_pay - self._count_fees(highest_pay) - self.refund
         self.refund += amount
         self.refunded = held + frozen == 0
         self._chain.books.credit(self.submitter, amount)
 
     def _record_work(self, work: Work) -> None:
-        lease, pay = self.leases[work.worker], work.steps * self.terms.price
-        self.leases[lease.id] = replace(lease, earned=lease.earned + pay)
+        lease = self.leases[work.worker]
+        self.leases[lease.id] = replace(lease, earned=lease.earned + work.steps * self.terms.price)
         self.steps_by_stage[work.slot % self.terms.stages] += work.steps
-        if not self.terms.is_swarm:
-            self.samples.count(lease.worker, "released", work.steps)
-            self._pay(lease.worker, pay)
-        elif work.steps:
-            is_slashed = self.reservations[lease.worker].slashed
-            if is_slashed:
-                self._pay_for_verifying(work.steps)
-            sample = Sample(
-                number=len(self.samples) + 1,
-                worker=lease.worker,
-                steps=work.steps,
-                first_round=len(self.records),
-                last_round=0,
-                opened_at=self._chain.head_time(),
-                opened_steps=self.recorded_steps,
-                is_excess=False,
-                outcome=Outcome.RETURNED if is_slashed else Outcome.PENDING,
-            )
-            self.samples.add(sample, self._chain.block_number())
+        reservation = self.reservations[lease.worker]
+        if reservation.slashed:
+            self._pay_for_verifying(work.steps)
+        elif not reservation.steps.held:
+            reservation.held_since = self._chain.head_time()
+        self._count(lease.worker, work.steps, source=None, target="returned" if reservation.slashed else "held")
+
+    def _count(self, worker: str, steps: int, *, source: str | None, target: str) -> None:
+        reservation = self.reservations[worker]
+        reservation.steps = move_steps(reservation.steps, steps, source=source, target=target)
+        self.payroll = replace(self.payroll, steps=move_steps(self.payroll.steps, steps, source=source, target=target))
 
     def _pay(self, account: str, amount: int) -> None:
         self.paid += amount
         self._chain.books.credit(account, amount)
 
-    def _pay_verifiers(self, amount: int) -> None:
-        for account in self.terms.verifiers:
-            if self._chain.is_admitted(account):
-                self._pay(account, amount)
+    def _pay_verifier(self, amount: int) -> None:
+        if self._chain.is_admitted(self.terms.verifier):
+            self._pay(self.terms.verifier, amount)
 
     def _price_verifying(self, steps: int) -> int:
-        """Return each verifier's pay for settling this many more steps. It is rounded on the running total."""
+        """Return the verifier's pay for settling this many more steps. It is rounded on the running total."""
         price, stages = self.terms.verifier_price, self.terms.stages
         return price * (self.verified_steps + steps) // stages - price * self.verified_steps // stages
 
     def _pay_for_verifying(self, steps: int) -> None:
-        self._pay_verifiers(self._price_verifying(steps))
+        self._pay_verifier(self._price_verifying(steps))
         self.verified_steps += steps
 
     def _count_fees(self, pay: int) -> int:
@@ -344,7 +333,7 @@ class PostedJob:
     def _find_reservation_end(self, worker: str, reservation: Reservation) -> int:
         if reservation.slashed:
             return 0
-        if self.samples.steps_of[worker]["held"]:
+        if reservation.steps.held:
             return NEVER
         period = self._chain.deployment.slashable_period
         ends = [reservation.locked_until]

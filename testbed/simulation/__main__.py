@@ -6,7 +6,6 @@ import argparse
 import logging
 import sys
 
-from testbed.simulation.assertions import find_excess_pay
 from testbed.simulation.world import simulate
 
 
@@ -17,15 +16,12 @@ def main() -> None:
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.INFO if arguments.count == 1 else logging.ERROR, format="%(message)s")
 
-    results = []
+    has_failed = False
     for seed in range(arguments.first, arguments.first + arguments.count):
         result = simulate(seed)
-        results.append(result)
+        has_failed |= bool(result.violations)
         print(f"Seed {seed} has the digest {result.digest}.", *result.violations, sep="\n  ", flush=True)
-    excess = find_excess_pay(results)
-    for violation in excess:
-        print(violation)
-    if excess or any(result.violations for result in results):
+    if has_failed:
         sys.exit(1)
 
 

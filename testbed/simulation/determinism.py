@@ -16,7 +16,7 @@ from unittest import mock
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.protocol import laggards
-from sentinel_market.protocol.market import Domain
+from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from testbed.scripted_job import LocalStage
 from testbed.toy_model import ToyModel
@@ -55,7 +55,6 @@ def deterministic(seed: int) -> Iterator[list[Callable[[], None]]]:
         "secrets.randbits": secret.getrandbits,
         "secrets.randbelow": secret.randrange,
         "secrets.choice": secret.choice,
-        "verifier.audits.own_rows._SECRET": secret,
         "verifier.rounds.swarm.ThreadPoolExecutor": InlineExecutor,
         "verifier.rounds.shards.ThreadPoolExecutor": InlineExecutor,
         "verifier.steps.inbox.ThreadPoolExecutor": InlineExecutor,
@@ -63,8 +62,7 @@ def deterministic(seed: int) -> Iterator[list[Callable[[], None]]]:
         "verifier.court.judging.judge_folder": _judge_in_this_process,
         "testbed.scripted_job._build_model": cache(ToyModel),
         # The rest only saves time. All parties share the results of some pure functions.
-        "sentinel_market.protocol.market.Domain.record_digest": cache(Domain.record_digest),
-        "sentinel_market.protocol.market.Domain.settlement_digest": cache(Domain.settlement_digest),
+        "sentinel_market.protocol.market.RoundRecord.digest": cache(RoundRecord.digest),
         "sentinel_market.protocol.laggards._find_behind": cache(laggards._find_behind),
         "sentinel_market.engine.steps.stage.StageLayout.initial_weights": cache(StageLayout.initial_weights),
         "sentinel_market.engine.steps.loss_check.loss_check_rows": lambda _: 4,

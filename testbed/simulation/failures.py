@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Final
 
@@ -18,7 +19,7 @@ class Failure(StrEnum):
 
     Attributes:
         STALLED_REPLAYS: It stays in contact, but finishes no replay after a record.
-        LOST_WEIGHTS: Its disk loses the weights that it keeps for its samples.
+        LOST_WEIGHTS: Its disk loses the weights that it keeps for its pay periods.
     """
 
     CRASH = auto()
@@ -46,8 +47,10 @@ class Failures:
         """Whether some failure never ends."""
         return math.inf in self.ends_at.values()
 
-    def begin(self, failure: Failure, generator: random.Random) -> float:
+    def begin(
+        self, failure: Failure, generator: random.Random, durations: Sequence[float] = _DURATIONS_IN_TICKS
+    ) -> float:
         """Begin a failure, and return its random duration in ticks, which can be infinite."""
-        ticks = generator.choice(_DURATIONS_IN_TICKS)
+        ticks = generator.choice(durations)
         self.ends_at[failure] = max(self.ends_at.get(failure, 0.0), self._clock.now() + ticks * TICK_SECONDS)
         return ticks

@@ -1,4 +1,4 @@
-"""One job of the simulation: its verifiers, its steps, and the ground truth about both."""
+"""One job of the simulation: its steps, and the ground truth about them."""
 
 from __future__ import annotations
 
@@ -14,20 +14,16 @@ from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.presence import send_status
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.messages import Signed, UpdateMessage, sign_message
+from sentinel_market.protocol.market import Job, LeaseId, Terms
+from sentinel_market.protocol.messages import Signed, UpdateMessage, WorkerMessage, sign_message
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
-from sentinel_market.verification.audit import AuditResult
 from testbed.corpus import small_llama
 from testbed.in_memory import MemoryChain, MemoryCoordinator
-from testbed.scripted_job import PRICE, Lie, ScriptedJob, Verifier
-from testbed.simulation.failures import Failure, Failures
+from testbed.scripted_job import PRICE, Lie, ScriptedJob
+from testbed.simulation.machine import VerifierMachine
 from testbed.simulation.scenario import TICK_SECONDS, JobPlan
-from verifier.steps.collector import SignedStepClaim
 
 if TYPE_CHECKING:
     from testbed.simulation.world import World
@@ -38,16 +34,15 @@ _VOCAB_SIZE: Final = 32
 _ROUNDS: Final = RoundsSection(
     steps=4, seconds=2 * TICK_SECONDS, step_seconds=100, timeout_seconds=120, audit_seconds=100
 )
-_SLOW_REPLAY_RATE: Final = 0.25
-"""A replay outlasts a poll with this probability, so the verifiers reach their verdicts in any order."""
-_RELOAD_TICKS: Final = 12
-"""A verifier loads an ended job again after this pause, if some pay is still held."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Step:
     """A replica's step as it was really computed. `updates` has the digest of each stage's update."""
 
+    replica: int
+    cursor: int
+    members: tuple[LeaseId, ...]
     updates: frozenset[str]
     is_true: bool
 
@@ -93,8 +88,8 @@ class SimulatedJob(ScriptedJob):
             corpus=_make_corpus(),
             rounds=_ROUNDS,
             seed=world.random.randrange(2**31),
-            num_verifiers=plan.num_verifiers,
-            samples_per_record=plan.samples_per_record,
+            num_audits=plan.num_audits,
+            num_spare_devices=plan.num_spare_devices,
             replicas=plan.replicas,
             stages=plan.stages,
             local_steps=plan.local_steps,
@@ -102,13 +97,12 @@ class SimulatedJob(ScriptedJob):
             learning_rate=3e-4,
         )
         self.accept()
-        self.machines = [VerifierMachine(self, party) for party in self.parties]
+        self.machine = VerifierMachine(self)
 
     def _post_terms(self, terms: Terms) -> tuple[MemoryChain, str]:
         world, chain = self.world, self.world.chain
-        for account in terms.verifiers:
-            if not chain.is_admitted(account):
-                chain.admit(account)
+        if not chain.is_admitted(terms.verifier):
+            chain.admit(terms.verifier)
         # Odd amounts make every division round.
         fees = {"verifier_price": PRICE // 9, "start_fee": 137, "storage_fee": 1009}
         terms = replace(terms, stake=self.plan.stake, deadline=DEADLINE_SECONDS, **fees)
@@ -129,11 +123,10 @@ class SimulatedJob(ScriptedJob):
         self._snapshot = poll_job(self.chain, self.id, self.spec, previous=self._snapshot)
         return self._snapshot
 
-    @property
-    def has_lost_quorum(self) -> bool:
-        """Whether too many verifiers have failed for good, so that only the network's owner can finish the job."""
-        num_left = sum(not machine.failures.is_lasting for machine in self.machines)
-        return num_left < self.terms.threshold
+    def lose_feed(self) -> None:
+        """Let the coordinator lose the job's messages. The workers send theirs again at once."""
+        self.storage.feed_id = f"feed of tick {self.world.tick}"
+        self.storage.feed = [signed for signed in self.storage.feed if isinstance(signed.message, WorkerMessage)]
 
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state. To save time, all workers share one copy."""
@@ -162,79 +155,8 @@ class SimulatedJob(ScriptedJob):
         self.train(replica=replica.replica, local_steps=local_steps, lies=lies, change=messages.append, settle=False)
         signed = [sign_message(self.workers[message.worker].key, message) for message in messages]
         updates = frozenset(entry.digest for entry in signed if isinstance(entry.message, UpdateMessage))
-        self.steps.update(dict.fromkeys(updates, Step(updates, is_true)))
+        step = Step(
+            replica=replica.replica, cursor=replica.cursor, members=replica.members, updates=updates, is_true=is_true
+        )
+        self.steps.update(dict.fromkeys(updates, step))
         return signed
-
-
-class VerifierMachine:
-    """Starts and stops one verifier's loop for one job, in place of `JobTable`.
-
-    Attributes:
-        passed: The digests of the messages that it has replayed with success.
-    """
-
-    def __init__(self, job: SimulatedJob, participant: Participant) -> None:
-        self.failures = Failures(job.clock)
-        self.passed: set[str] = set()
-        self.verifier: Verifier | None = None
-        self._job = job
-        self._participant = participant
-        self._reload_at = 0
-        self._quiet_at: tuple[int, int] | None = None  # The messages and records before a poll that computed nothing.
-        self._get_blob = participant.coordinator.get_blob
-        participant.coordinator.get_blob = self._download
-
-    def poll(self, seconds: float) -> None:
-        """Run the loop up to its next wait, as far as the machine's failures allow."""
-        job, world = self._job, self._job.world
-        if Failure.CRASH in self.failures:
-            self.verifier = None
-            return
-        progress = len(job.storage.feed), len(job.records)
-        if seconds == 0 and progress == self._quiet_at:
-            return
-        self._quiet_at = None
-        if Failure.LOST_WEIGHTS in self.failures:
-            for path in (self._participant.directory / job.id).rglob("*.weights"):
-                path.unlink()
-        if self.verifier is None and not self._is_needed():
-            send_status(self._participant, job.id, "verifier", "accepted")
-            return
-        try:
-            verifier = self.verifier = self.verifier or self._start()
-            is_slow = len(job.machines) > 1 and world.random.random() < _SLOW_REPLAY_RATE
-            verifier.replays.is_held = is_slow or Failure.STALLED_REPLAYS in self.failures
-            num_runs = verifier.num_runs
-            verifier.poll(seconds)
-        except RecoverableError:
-            self.verifier = None
-            return
-        if verifier.num_runs == num_runs and not verifier.replays.waiting:
-            self._quiet_at = progress
-        if not verifier.is_active:
-            self.verifier = None
-            self._reload_at = world.tick + _RELOAD_TICKS
-
-    def _is_needed(self) -> bool:
-        job = self._job.on_chain
-        if job.has_ended:
-            return job.payroll.steps.held > 0 and self._job.world.tick >= self._reload_at
-        return bool(job.holders) or job.is_closed
-
-    def _start(self) -> Verifier:
-        verifier = Verifier(self._job, self._participant)
-        replay = verifier.context.checker.replay
-
-        def note_replay(claim: SignedStepClaim, **options: Any) -> AuditResult:
-            result = replay(claim, **options)
-            if result.passed:
-                self.passed.add(claim.signed.digest)
-            return result
-
-        verifier.context.checker.replay = note_replay
-        return verifier
-
-    def _download(self, *args: Any, **kwargs: Any) -> Any:
-        if Failure.NO_DOWNLOADS in self.failures:
-            raise CoordinatorUnavailableError("the download has failed")
-        return self._get_blob(*args, **kwargs)

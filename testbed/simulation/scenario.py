@@ -19,6 +19,8 @@ class JobPlan:
 
     Attributes:
         rounds: The rounds that it takes if all replicas deliver all their steps.
+        num_audits: As in `VerificationSection`. A pay period is due at one in this many of a slot's steps.
+        num_spare_devices: The devices on which its verifier only replays.
         num_cheats: The number of slots that the coalition claims, from slot 0 on. Honest workers claim the others.
         posted_at: The tick in which it is posted.
         is_decoy: Whether the coalition posts it. No judge can download its model.
@@ -28,8 +30,8 @@ class JobPlan:
     stages: int = 1
     local_steps: int = 1
     rounds: int = 5
-    num_verifiers: int = 1
-    samples_per_record: int = 1
+    num_audits: int = 2
+    num_spare_devices: int = 0
     stake: int = 10 * PRICE
     num_cheats: int = 3
     posted_at: int = 0
@@ -41,9 +43,10 @@ class Scenario:
     """The setting of a simulation. The rates are probabilities for each tick.
 
     Attributes:
-        coalition: The strategy of each member. The n-th member takes the n-th slot of every job, with one account.
+        coalition: The strategy of each member. The members take the coalition's slots in turn, each with one account.
         move_rate: The rate of each random move of a worker, such as leaving or withholding an update.
         failure_rate: The rate at which something fails in a job.
+        kill_rate: The probability that the verifier is killed, right before or after one of its `KILL_POINTS`.
     """
 
     jobs: tuple[JobPlan, ...]
@@ -51,6 +54,7 @@ class Scenario:
     num_judges: int = 0
     move_rate: float = 0.0
     failure_rate: float = 0.0
+    kill_rate: float = 0.0
 
 
 def draw_scenario(generator: random.Random) -> Scenario:
@@ -60,8 +64,9 @@ def draw_scenario(generator: random.Random) -> Scenario:
         replicas=8 // stages,
         stages=stages,
         local_steps=local_steps,
-        num_verifiers=generator.choice([1, 1, 1, 3]),
-        samples_per_record=generator.choice([1, 2]),
+        rounds=generator.choice([5, 10]),
+        num_audits=generator.choice([0, 2, 2, 5]),
+        num_spare_devices=generator.choice([0, 0, 1]),
         posted_at=generator.randrange(4),
     )
     is_decoy = generator.random() < 1 / 2
@@ -69,7 +74,6 @@ def draw_scenario(generator: random.Random) -> Scenario:
         replicas=3,
         local_steps=generator.choice([1, 2]),
         rounds=4,
-        num_verifiers=generator.choice([1, 3]) if large.num_verifiers == 1 else 1,
         stake=large.stake + PRICE,
         num_cheats=2 if is_decoy else 1,
         posted_at=generator.randrange(4),
@@ -78,14 +82,15 @@ def draw_scenario(generator: random.Random) -> Scenario:
     cheats = [name for name in STRATEGIES if name != HONEST]
     return Scenario(
         jobs=(large, small),
-        coalition=tuple(generator.choices(cheats, k=large.num_cheats)),
+        coalition=tuple(generator.choices(cheats, k=generator.choice([1, large.num_cheats, large.num_cheats]))),
         num_judges=generator.choice([0, 0, 1, 2]),
         move_rate=generator.choice([0.03, 0.15]),
         failure_rate=generator.choice([0.0, 0.08, 0.2]),
+        kill_rate=generator.choice([0.0, 0.04, 0.12]),
     )
 
 
-def make_trial(strategy: str, *, stages: int = 1, local_steps: int = 1, num_verifiers: int = 1) -> Scenario:
+def make_trial(strategy: str, *, stages: int = 1, local_steps: int = 1, num_accounts: int = 6) -> Scenario:
     """Return one job without judges and failures, in which all six slots play one strategy for about eight rounds."""
     num_slots = 6
     plan = JobPlan(
@@ -93,7 +98,6 @@ def make_trial(strategy: str, *, stages: int = 1, local_steps: int = 1, num_veri
         stages=stages,
         local_steps=local_steps,
         rounds=4 if STRATEGIES[strategy].inflates else 8,  # Short updates need more rounds for the same steps.
-        num_verifiers=num_verifiers,
         num_cheats=num_slots,
     )
-    return Scenario(jobs=(plan,), coalition=(strategy,) * num_slots)
+    return Scenario(jobs=(plan,), coalition=(strategy,) * num_accounts)

@@ -14,13 +14,15 @@ class Turn:
         number: Its earlier updates in this job.
         coin: A random number from 0 to 1.
         was_just_paid: Whether some of its pay was released since its previous update.
-        closes_next: Whether its sample is the oldest open one, so that this update is probably the sample's last.
+        other_was_paid: Whether another account's pay was released since then, which hints at the shared coins.
+        closes_next: Whether this update makes its pay period due.
     """
 
     number: int
     stage: int
     coin: float
     was_just_paid: bool
+    other_was_paid: bool
     closes_next: bool
 
 
@@ -49,6 +51,7 @@ STRATEGIES: Mapping[str, Strategy] = {
     "one in four": Strategy(lambda turn: turn.coin < 1 / 4),
     "false only at first": Strategy(lambda turn: turn.number < 2),
     "false only after a settlement": Strategy(lambda turn: turn.was_just_paid),
+    "true only after another's settlement": Strategy(lambda turn: not turn.other_was_paid),
     "true only before a closing": Strategy(lambda turn: not turn.closes_next),
     "inflated steps": Strategy(lambda turn: turn.coin < 1 / 4, inflates=True),
     "a new account each time": Strategy(lambda turn: turn.number == 0, max_updates=2),

@@ -36,6 +36,7 @@ class Crew:
         self._unsent: dict[str, list[Signed[Any]]] = {}  # The key is the run, which is one replica's round.
         self._num_updates: Counter[str] = Counter()
         self._released: Counter[str] = Counter()  # Each account's released steps at its previous update.
+        self._others_released: Counter[str] = Counter()  # The other accounts' released steps at that update.
 
     def move(self) -> None:
         """Make the moves of one tick."""
@@ -61,22 +62,28 @@ class Crew:
     def _fill_slots(self, job: Job) -> None:
         world = self._world
         for slot, state in enumerate(job.slots):
-            if not state.vacant or self.job.on_chain.is_closed:  # A false qualifying step lets the verifiers act.
+            if not state.vacant or self.job.on_chain.is_closed:  # A false qualifying step lets the verifier act.
                 continue
             if slot >= self.job.plan.num_cheats:
-                if state.newest is not None and world.random.random() < 1 / 2:
-                    self._claim(slot, state.newest.worker)
-                else:
-                    self._claim(slot, world.open_account(HONEST))
+                self._claim(slot, self._find_honest(slot))
             elif world.makes_move():
                 self._qualify_falsely(slot)
             else:
                 # Now and then a member takes another's slot too, so that its stake stands behind several leases.
                 self._claim(slot, self._find_cheat(0 if world.makes_move() else slot))
 
-    def _find_cheat(self, member: int) -> str:
-        """Return the account of a member of the coalition, which opens a new one if the old one is of no more use."""
+    def _find_honest(self, slot: int) -> str:
+        """Return the slot's previous worker, the honest worker of the slot before, or a new account."""
         world = self._world
+        newest = self.job.on_chain.slots[world.random.choice([slot, slot, slot - 1])].newest
+        if newest is not None and world.is_honest(newest.worker) and world.random.random() < 2 / 3:
+            return newest.worker
+        return world.open_account(HONEST)
+
+    def _find_cheat(self, slot: int) -> str:
+        """Return the account of a slot's member of the coalition. It opens a new one if the old one is of no use."""
+        world = self._world
+        member = slot % len(world.coalition)
         account = world.coalition[member]
         if account in world.chain.books.banned_at or self._is_used_up(account):
             world.coalition[member] = world.open_account(world.strategies[account])
@@ -96,10 +103,10 @@ class Crew:
         self._world.note("qualify falsely" if lie else "claim", details)
 
     def _qualify_falsely(self, slot: int) -> None:
-        """Cause records without work, for as long as the verifiers free the slot at once."""
+        """Cause records without work, for as long as the verifier frees the slot at once."""
         for _ in range(_MAX_FALSE_QUALIFICATIONS):
             self._claim(slot, self._find_cheat(slot), ("gradient", scale(2)))
-            self._world.poll_verifiers(self.job, seconds=0)
+            self._world.poll_verifier(self.job, seconds=0)
             job = self.job.on_chain
             if job.is_closed or not job.slots[slot].vacant:
                 return
@@ -108,7 +115,8 @@ class Crew:
         world = self._world
         if Failure.CRASH in self.failures[lease.id]:
             return False
-        if lease.id in snapshot.laggards or self._is_used_up(lease.worker):
+        is_turned_away = any(lease.id in status.turned_away for status, _ in self.job.storage.statuses.values())
+        if is_turned_away or lease.id in snapshot.laggards or self._is_used_up(lease.worker):
             return True
         return world.makes_move(1 / 3 if world.is_honest(lease.worker) else 1)
 
@@ -141,15 +149,19 @@ class Crew:
 
     def _take_turn(self, account: str, stage: int, job: Job) -> Turn:
         position = self.job.chain.get_position(job.id, account)
+        plan = self.job.plan
+        others_released = job.payroll.steps.released - position.steps.released
         turn = Turn(
             number=self._num_updates[account],
             stage=stage,
             coin=self._world.random.random(),
             was_just_paid=position.steps.released > self._released[account],
-            closes_next=position.newest_sample == job.payroll.closed_samples + 1,
+            other_was_paid=others_released > self._others_released[account],
+            closes_next=(position.steps.held + plan.local_steps) * plan.num_audits >= plan.rounds * plan.local_steps,
         )
         self._num_updates[account] += 1
         self._released[account] = position.steps.released
+        self._others_released[account] = others_released
         return turn
 
     def _choose_output(self, stage: int) -> str:

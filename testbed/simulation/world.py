@@ -19,7 +19,6 @@ from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import JobUnavailableError, TransactionRejectedError
 from testbed.in_memory import GRACE_SECONDS, ManualClock, MemoryChain, MultiJobCoordinator, Storage
-from testbed.memory_chain.samples import UNDECIDED
 from testbed.simulation.assertions import Referee, Result
 from testbed.simulation.determinism import InlineExecutor, deterministic
 from testbed.simulation.failures import Failure, Failures
@@ -33,9 +32,11 @@ log = logging.getLogger(__name__)
 
 _FAILING_TICKS: Final = 25
 """No failure begins after this tick, so that the jobs can be expected to finish."""
+_LOSS_SHARE: Final = 1 / 3
+"""This share of the failures loses the verifier's disk or the coordinator's feed."""
 _MAX_TICKS: Final = 200
 _SETTLING_TICKS: Final = 40
-"""A job gets this long after its end and after each settlement, before its held pay counts as stuck."""
+"""A job gets this long after its end, a settlement or a restart, before its held pay counts as stuck."""
 _BUSY_JUDGE_TICKS: Final = 10
 """A network's only judge is busy, and polls this rarely. So cases pile up, and slashes come late."""
 _SLASHABLE_SECONDS: Final = 4 * 3600
@@ -60,7 +61,7 @@ class World:
     """A chain with its jobs, accounts and judges.
 
     Attributes:
-        random: The source of all moves and failures. The verifiers' secrets have another one.
+        random: The source of all moves and failures. The verifier's secrets have another one.
         strategies: The name of each worker's strategy, by account.
         coalition: The present account of each member.
         events: How often each kind of move and of failure has occurred.
@@ -111,7 +112,7 @@ class World:
         key = derive_key(account.encode(), "hot key")
         self.chain.hot_keys[account] = key.address
         return Participant(
-            chain=cast("Any", self.chain),
+            chain=cast("Any", self.chain.connect(key.address)),
             coordinator=cast("Any", MultiJobCoordinator(self._storages, key.address)),
             key=key,
             account=account,
@@ -130,26 +131,25 @@ class World:
         self.events[event] += 1
         log.info("Tick %d: %s: %s.", self.tick, event, details)
 
-    def poll_verifiers(self, job: SimulatedJob, *, seconds: int) -> None:
-        """Give each verifier two turns in a random order, so that it can react to its peers within one tick."""
+    def poll_verifier(self, job: SimulatedJob, *, seconds: int) -> None:
+        """Give the verifier two turns, so that it can act on a replay within one tick."""
         for waited in (seconds, 0):
-            for machine in self.random.sample(job.machines, len(job.machines)):
-                machine.poll(waited)
-                self._referee.check_releases(job)
-                while self._uploads and not job.storage.is_down:
-                    self._uploads.pop(0)()
+            job.machine.poll(waited)
+            while self._uploads and not job.storage.is_down:
+                self._uploads.pop(0)()
 
     # One tick.
 
     def _is_running(self, job: SimulatedJob) -> bool:
         state = job.on_chain
-        if job.has_lost_quorum and self.tick > _FAILING_TICKS:
+        if job.machine.failures.is_lasting and self.tick > _FAILING_TICKS:
             return False
         if not state.is_over:
             return True
-        if state.time > max(state.ends_at, state.payroll.settled_at) + _SETTLING_TICKS * TICK_SECONDS:
+        restarted_at = job.machine.failures.ends_at.get(Failure.CRASH, 0.0)
+        if state.time > max(state.ends_at, state.payroll.settled_at, restarted_at) + _SETTLING_TICKS * TICK_SECONDS:
             return False
-        return not state.is_settled or any(machine.verifier for machine in job.machines)
+        return not state.is_settled or job.machine.verifier is not None
 
     def _play_tick(self, running: list[Crew]) -> None:
         self.tick += 1
@@ -162,7 +162,7 @@ class World:
             if is_connected:
                 crew.move()
             self._close_at_random(crew.job)
-            self.poll_verifiers(crew.job, seconds=TICK_SECONDS)
+            self.poll_verifier(crew.job, seconds=TICK_SECONDS)
         if is_connected:
             self._post_jobs()
         if len(self._judges) > 1 or self.tick % _BUSY_JUDGE_TICKS == 0:
@@ -195,9 +195,13 @@ class World:
 
     def _break_something(self, crew: Crew) -> None:
         job = crew.job.on_chain
-        index = self.random.randrange(len(crew.job.machines))
-        verifier = crew.job.machines[index].failures
-        choices = [("verifier", verifier, failure) for failure in (Failure.CRASH, *Failure)]
+        if self.random.random() < _LOSS_SHARE:
+            losses = {"lost disk": crew.job.machine.lose_disk, "lost feed": crew.job.lose_feed}
+            loss = self.random.choice(list(losses))
+            losses[loss]()
+            self.note(loss, f"job {job.number}")
+            return
+        choices = [("verifier", crew.job.machine.failures, failure) for failure in Failure]
         choices.append(("coordinator", self.coordinator_failures, Failure.CRASH))
         choices += [("judge", judge.failures, Failure.CRASH) for judge in self._judges]
         # By the market's rules, a worker that falls silent before its first recorded step does lose its deposit.
@@ -206,8 +210,7 @@ class World:
             choices.append(("worker", crew.failures[self.random.choice(earners)], Failure.CRASH))
         program, failures, failure = self.random.choice(choices)
         ticks = failures.begin(failure, self.random)
-        where = f"job {job.number}, number {index}" if failures is verifier else f"job {job.number}"
-        self.note(f"{failure} of a {program}", f"{where}, {ticks} ticks")
+        self.note(f"{failure} of a {program}", f"job {job.number}, {ticks} ticks")
 
     def _take_out_money(self, account: str) -> None:
         with suppress(TransactionRejectedError):
@@ -230,9 +233,13 @@ class World:
         self.clock.advance(DEADLINE_SECONDS + GRACE_SECONDS + _SLASHABLE_SECONDS)
         for job_id in chain.list_jobs():
             chain.refund_job(job_id)  # An early refund must leave enough for the owner's releases.
-            for sample in chain.list_samples(chain.get_job(job_id)):
-                if sample.outcome in UNDECIDED:
-                    chain.resolve_sample(job_id, sample.number, release=self.is_honest(sample.worker))
+            for position in chain.list_job_positions(chain.get_job(job_id)):
+                for frozen, steps in ((False, position.steps.held), (True, position.steps.frozen)):
+                    if steps:
+                        chain.resolve_pay(
+                            job_id, position.worker, frozen=frozen, release=self.is_honest(position.worker)
+                        )
+                        self.events["decision of the owner"] += 1
         for job_id in chain.list_jobs():
             chain.refund_job(job_id)
         accounts = sorted({*chain.books.stakes, *chain.books.balances})

@@ -79,7 +79,7 @@ class DisturbedJob:
             self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
         else:
             options.append("--round-steps=4")
-        for flag, names in (("--verifier", self.shape.verifiers), ("--allow-workers", self.shape.workers)):
+        for flag, names in (("--verifier", [self.shape.verifier]), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
         wait_for(network.is_everybody_listed, "the listings")  # A jump of the operator's clock lets them expire.
@@ -138,22 +138,18 @@ class DisturbedJob:
         assert read_record(self.result).checkpoint == read_record(local).checkpoint
 
     def assert_audits_are_proven(self) -> None:
-        """Each verifier has proven all it owes for the records that it signed, and no warning stays."""
+        """The verifier has proven all it owes, and no warning stays."""
         key = Keystore(self.submitter.home / "keys").open_cold("submitter", PASSWORD)
         with closing(connect_coordinator(self.network.chain, key)) as coordinator:
             history = JobHistory(self.network.chain, coordinator, self.job.id)
 
             def is_proven() -> bool:
                 history.refresh()
-                duties = history.ledger.list_duties(history.samples, history.accounts)
-                return all(duty.proven == duty.owed for duty in duties if (duty.record, duty.verifier) in history.votes)
+                return history.job.is_settled and history.audits.proven == history.audits.owed
 
-            wait_for(is_proven, "the proofs of all signed records")  # A swarm's last samples follow its end.
-        assert {record for record, _ in history.votes} == {round_.number for round_ in history.rounds}
-        for tally in history.ledger.tally(history.samples, history.accounts, due_records=len(history.rounds)):
-            note(tally.describe())
-            assert tally.proven > 0
-            assert tally.overdue == 0
+            wait_for(is_proven, "the proofs of all settlements")  # A swarm's last replays follow its end.
+        note(history.audits.describe())
+        assert history.audits.proven > 0
         wait_for(self.network.shows_no_overdue_audits, "the end of the coordinator's warning")
         assert read_receipt(self.result).proofs
         assert verify_result(self.result, None).problems == ()
@@ -168,7 +164,7 @@ class DisturbedJob:
         """Each confirmed record and transfer is on the chain, and only leases that were never paid have cost stake."""
         chain = self.network.chain
         job = chain.market.get_job(self.job.id)
-        assert self.records <= {job.id, *map(chain.domain.record_digest, chain.market.list_records(job))}
+        assert self.records <= {job.id, *(record.digest() for record in chain.market.list_records(job))}
         for program, recipient in self.payments.items():
             is_confirmed = self.network.wait_for_exit("submitter", program) == 0
             balance = chain.token.balance_of(recipient)
@@ -188,7 +184,7 @@ class DisturbedJob:
         assert not any(lease.slashed or (lease.burnt and lease.earned) for lease in leases)
 
     def _choose_victim(self, disturbance: Disturbance) -> Machine:
-        names = {"worker": self._list_holders(), "verifier": self.shape.verifiers}.get(disturbance.party)
+        names = {"worker": self._list_holders(), "verifier": [self.shape.verifier]}.get(disturbance.party)
         return self.network.machines[names[disturbance.victim % len(names)] if names else disturbance.party]
 
     def _apply(self, disturbance: Disturbance, victim: Machine) -> AbstractContextManager[None]:
@@ -231,7 +227,7 @@ class DisturbedJob:
             shown = self.network.read_coordinator(self.job.number)
         for name, (machine, program, start) in self._terminals.items():
             text = machine.read_terminal(program)[start:]
-            # A worker can leave a job without verifiers before the record is overdue, and then follows it no longer.
+            # A worker can leave a job without a verifier before the record is overdue, and then follows it no longer.
             if machine.exit_code(program) is None and ("released slot" not in text or "is stalled" in text):
                 shown[name] = "is stalled" in text
         self._shown |= {place for place, is_shown in shown.items() if is_shown}

@@ -91,10 +91,10 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     assert "gradient is 1 % off" in early_cheat.finding.reason
 
     parties = [*summary.workers, *summary.verifiers]
-    assert len({party.address for party in parties}) == 7
+    assert len({party.address for party in parties}) == 6
     assert [party.name for party in parties if party.stake_after != party.stake_before] == ["worker-1", "worker-2"]
     assert [worker.name for worker in summary.workers if worker.banned] == ["worker-1", "worker-2"]
-    assert all(len(set(cheat.signers)) == 2 for cheat in (late_cheat, early_cheat))
+    assert all(cheat.signers == ["verifier", "judge"] for cheat in (late_cheat, early_cheat))
 
     assert late_cheat.steps == 2 * ROUND_STEPS
     assert first_stage.steps == summary.steps - 2 * ROUND_STEPS
@@ -103,7 +103,7 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     assert first_stage.paid + last_stage.paid > summary.job.budget / 2
     assert late_cheat.slashed > late_cheat.paid
     assert summary.job.fee > coordinator_fee(summary.job.paid, ShareOptions().fee_bps), "storage is paid for"
-    assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(ShareOptions().gas_price)
+    assert summary.verifiers[0].paid > parse_amount(ShareOptions().gas_price)
 
     assert [victim.role for victim in summary.killed] == ["verifier", "worker"]
     for victim in summary.killed:
@@ -129,7 +129,7 @@ def test_the_output_names_each_event_once_and_the_logs_hold_no_secret(demo: Fini
 
     logs = "".join(log.read_text() for log in (demo.folder / "logs").iterdir())
     assert "Traceback" not in logs
-    for name in ("worker-3", "verifier-1"):
+    for name in ("worker-3", "verifier"):
         keystore = Keystore(demo.folder / "homes" / name / "keys")
         assert keystore.open_hot(name, PASSWORD)._key.to_bytes().hex() not in logs
 
@@ -153,13 +153,13 @@ def test_each_check_of_the_demo_can_fail(demo: FinishedDemo) -> None:
     for group, index, changes, failure in (
         ("workers", 0, {"banned": False}, "worker-1 cheats, and is slashed and banned"),
         ("workers", 0, {"finding": None}, "the EMA check has found a cheat"),
-        ("workers", 0, {"signers": ["verifier-1"]}, "two verifiers have signed the report against worker-1"),
+        ("workers", 0, {"signers": ["verifier"]}, "the judge has signed the report against worker-1"),
         ("workers", 0, {"stake_after": 0}, "worker-1 loses only its slash and its deposit"),
         ("workers", 1, {"finding": None}, "a random audit has found a cheat"),
         ("workers", 1, {"steps": 2}, "worker-2 is paid for no false step"),
         ("workers", 2, {"stake_after": 0}, "worker-3 is honest"),
         ("workers", 3, {"received": 0}, "worker-4 has received its pay"),
-        ("verifiers", 0, {"received": 0}, "verifier-1 has received its pay"),
+        ("verifiers", 0, {"received": 0}, "verifier has received its pay"),
         ("verifiers", 1, {"paid": 1}, "the chain has paid what the records say"),
     ):
         summary = demo.summary.model_copy(deep=True)

@@ -68,7 +68,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     rounds = RoundsSection(steps=4, checkpoint_steps=12)
     spec = make_spec(model, steps=steps, stages=stages, replicas=replicas, audit="all", rounds=rounds)
 
-    with LabNetwork(tmp_path / "network", verifiers=3) as network:
+    with LabNetwork(tmp_path / "network", verifiers=2) as network:
         market = network.reader.market
         job_id = post_job(network, spec, chats().to_bytes())
 
@@ -115,7 +115,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         assert set(paid.values()) == {steps}
         returned = market.get_position(job_id, network.identities["cheat"].account).steps.returned
         assert job.payroll.steps == StepTotals(released=steps * stages - returned, returned=returned)
-        assert job.paid == steps * (stages + 3) - returned
+        assert job.paid == steps * (stages + 1) - returned
 
         assert {worker for record in records for worker in record.dropped} <= {cheat}
         for name in workers:

@@ -1,4 +1,4 @@
-"""Live jobs in the portable class, whose workers are on a simulated GPU and on a CPU, with CPU verifiers."""
+"""Live jobs in the portable class, whose workers are on a simulated GPU and on a CPU, with a CPU verifier and judge."""
 
 from __future__ import annotations
 

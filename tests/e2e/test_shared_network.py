@@ -77,12 +77,12 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         spec = make_spec()
         shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
         terms = shape | {"storage_fee": UNIT, "stake": 2 * UNIT, "price": 2 * UNIT}
-        job_id = post_job(net, submitter, [verifier], job_file=digest_blob(spec.to_bytes()), **terms)
+        job_id = post_job(net, submitter, verifier, job_file=digest_blob(spec.to_bytes()), **terms)
         with closing(connect_coordinator(submitter.chain, submitter.cold_key)) as coordinator:
             coordinator.put_job_file(job_id, spec.to_bytes())
             blob = coordinator.put_blob(job_id, b"data")
         lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
-        records = [close_round(job_id, [verifier], lease, 1)]
+        records = [close_round(job_id, verifier, lease, 1)]
 
         def require_all_kept() -> None:
             assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == records
@@ -102,14 +102,14 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         assert shared.join_line == f"https://[2001:db8::1]:{shared.port}#{digest}"
         require_all_kept()
 
-        records.append(close_round(job_id, [verifier], lease, 1))
+        records.append(close_round(job_id, verifier, lease, 1))
         shared.kill()
         shared.start()
         assert shared.join_line.endswith(digest)
         connections = find_program(shared, "coordinator").net_connections()
         assert all(is_loopback(connection.laddr.ip) for connection in connections)
         require_all_kept()
-        close_round(job_id, [verifier], lease, 1)
+        close_round(job_id, verifier, lease, 1)
 
 
 @pytest.mark.soak

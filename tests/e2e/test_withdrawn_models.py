@@ -65,7 +65,7 @@ class Scene:
 
     def post(self, submitter: Party, spec: JobSpec, *, stake: int) -> str:
         shape = {"replicas": spec.parallelism.replicas, "steps": spec.training.steps}
-        terms = make_terms(self.net, [self.verifier], job_file=spec.digest(), stake=stake, **shape)
+        terms = make_terms(self.net, self.verifier, job_file=spec.digest(), stake=stake, **shape)
         job_id = submitter.cold_chain.market.post_job(terms, secrets.token_bytes(32))
         self.upload(submitter, job_id, spec, chats().to_bytes())
         return job_id
@@ -126,7 +126,7 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
     corpus = standard_library().corpus(model.seq_len)
     spec = make_spec(model, corpus, steps=80, replicas=2, local_steps=4, rounds=replace(ROUNDS, steps=4), eval_steps=80)
     spec = replace(spec, tokenizer=TOKENIZER)
-    number = open_pool(scene.net, organizer, [scene.verifier], spec=spec, price=UNIT, stake=POOL_STAKE)
+    number = open_pool(scene.net, organizer, scene.verifier, spec=spec, price=UNIT, stake=POOL_STAKE)
     target = scene.chain.pools.get_pool(number).target
     for backer in backers:
         pledge(backer, number, target // 2)

@@ -1,7 +1,7 @@
 """Run the real worker or verifier with mapped vectors, and with breakpoints at which a test can harm it.
 
 The program stops at a breakpoint if the control folder has a file of that name. It renames the file to `stopped`, and
-goes on once that is deleted. The verifier streams its layers, and prints the cosines that it measures.
+goes on once that is deleted. The verifier streams its layers.
 """
 
 from __future__ import annotations
@@ -19,15 +19,13 @@ from sentinel_market.node import rank
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.utils import mapped
 from sentinel_market.utils.isolation import fork_launcher
-from sentinel_market.verification.own_rows import find_flags
 from tests.support.streaming import admit_streamed
 
-MEASURED_MARK: Final = "own cosines"
 BREAKPOINTS: Final = {
     "loss check": "sentinel_market.engine.steps.merge.make_loss_check",
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.steps.inbox.store_blob",
-    "replay": "verifier.audits.auditor.find_false_claim",
+    "replay": "verifier.audits.auditor.find_false_claims",
     "pseudo-gradient": "worker.trainer.StageTrainer.read_weights",
 }
 """The function before which each breakpoint lies."""
@@ -44,11 +42,6 @@ def _with_breakpoint(function: Callable[..., Any], request: Path) -> Callable[..
     return call
 
 
-def _print_cosines(cosines: Any, steps: Any) -> Any:
-    print(MEASURED_MARK, *cosines.diagonal(), flush=True)  # noqa: T201 (the test reads the log)
-    return find_flags(cosines, steps)
-
-
 def main(role: str, name: str, control: str, class_index: str) -> None:
     """Serve until SIGTERM. A worker takes the entry `class_index` of `JobSpec.by_class`."""
     patch.multiple(mapped, LARGE_BYTES=1 << 16, _MIN_MAPPED_BYTES=1 << 16).start()
@@ -58,7 +51,6 @@ def main(role: str, name: str, control: str, class_index: str) -> None:
     patch.object(JobPolicy, "choose_class", lambda _, spec: spec.by_class[int(class_index)]).start()
     if role == "verifier":
         patch.object(rank, "admit_job", admit_streamed).start()
-        patch("verifier.audits.own_rows.find_flags", _print_cosines).start()
     serve_paced(role=role, name=name, pace=0.0)
 
 

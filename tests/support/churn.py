@@ -18,10 +18,9 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.feed import Feed
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, VERDICTS_TOPIC, CutMessage
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.utils.blobs import digest_blob
 from testbed.corpus import small_llama, standard_library
@@ -48,7 +47,6 @@ class Outcome:
 
     rounds: int
     rounds_without_work: int
-    cuts: int
     audits: int
     drops: int
     burnt_deposits: int
@@ -128,8 +126,6 @@ def _count(running: RunningJob, victims: dict[LeaseId, str], claimed_after: dict
 
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(connect_coordinator(network.reader, key)) as coordinator:
-        feed = Feed(coordinator, running.job_id, VERDICTS_TOPIC)
-        feed.poll()
         manifest = coordinator.get_blob(running.job_id, records[-1].checkpoint, max_bytes=MAX_INDEX_BYTES)
     (honest,) = train_on_records(spec, standard_library().corpus(spec.model.seq_len), records, [StageModel(spec.model)])
 
@@ -137,7 +133,6 @@ def _count(running: RunningJob, victims: dict[LeaseId, str], claimed_after: dict
     return Outcome(
         rounds=len(records) - 2,
         rounds_without_work=sum(not record.work for record in records[2:]),
-        cuts=len(feed.messages(CutMessage)),
         audits=running.count_audits(),
         drops=len(dropped),
         burnt_deposits=sum(market.get_lease(running.job_id, worker).burnt for worker in dropped),

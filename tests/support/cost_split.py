@@ -15,7 +15,7 @@ from sentinel_market.protocol.market import LeaseId, Work
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import make_acceptance, post_job, send_record, settle_sample
+from testbed.jobs_on_chain import make_acceptance, post_job, settle
 from testbed.localnet import UNIT, LocalNet
 from testbed.small_job import DIGEST, make_spec
 
@@ -29,7 +29,7 @@ _PRICES: Final = {
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """A job with two paid rounds. The drop, the removal and the close come between them.
+    """A job with two paid rounds. The drop and the close come between them.
 
     Attributes:
         gas_price: The price of a million gas. By default, a unit of gas costs one base unit.
@@ -37,9 +37,7 @@ class Scenario:
 
     stages: int = 1
     replicas: int = 1
-    num_verifiers: int = 1
     drops_worker: bool = False
-    removes_verifier: bool = False
     closes: bool = False
     gas_price: int = 1_000_000
 
@@ -64,11 +62,11 @@ class _Job:
     def __init__(self, localnet: LocalNet, scenario: Scenario) -> None:
         self.net = net = localnet.deploy(gas_price=scenario.gas_price)
         self.submitter, self.worker = net.party(), net.party(100 * UNIT)
-        self.verifiers = [net.party() for _ in range(scenario.num_verifiers)]
+        self.verifier = net.party()
         self.funds = net.reader.token.balance_of(self.submitter.account)
         self.spec = make_spec(stages=scenario.stages, replicas=scenario.replicas)
         terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20}
-        self.id = post_job(net, self.submitter, self.verifiers, accept=False, job_file=self.spec.digest(), **terms)
+        self.id = post_job(net, self.submitter, self.verifier, accept=False, job_file=self.spec.digest(), **terms)
         self.gas_used = 0
         self._localnet = localnet
 
@@ -78,9 +76,8 @@ class _Job:
     def record(
         self, paid: Sequence[LeaseId], *, cursor: int, dropped: Sequence[LeaseId] = (), last: bool = False
     ) -> None:
-        """Pay two steps to each of these leases. The third verifier never signs, so it can be removed."""
-        market = self.net.reader.market
-        job = market.get_job(self.id)
+        """Pay two steps to each of these leases."""
+        job = self.net.reader.market.get_job(self.id)
         record = replace(
             make_acceptance(job),
             parent=job.newest_record,
@@ -89,14 +86,11 @@ class _Job:
             dropped=tuple(dropped),
             last=last,
         )
-        send_record(job, record, self.verifiers[:2])
-        self.gas_used += self._localnet.read_gas(market.get_job(self.id).newest_record_block)
+        self.gas_used += self._localnet.read_gas(self.verifier.chain.market.close_round(record).block)
 
     def settle(self) -> None:
         """Release all held pay."""
-        for number in range(1, self.net.reader.market.get_job(self.id).payroll.num_samples + 1):
-            block = settle_sample(self.id, self.verifiers[:2], number)
-            self.gas_used += self._localnet.read_gas(block)
+        self.gas_used += self._localnet.read_gas(settle(self.id, self.verifier, self.worker.account))
 
     def balance(self, account: str) -> int:
         return self.net.reader.vault.get_account(account).balance
@@ -111,8 +105,6 @@ def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcom
     job.record(leases, cursor=2, dropped=leases[:1] if scenario.drops_worker else ())
     if scenario.drops_worker:
         leases[0] = job.claim(0)
-    if scenario.removes_verifier:
-        job.net.remove(job.verifiers[2])
     if scenario.closes:
         submitter.cold_chain.market.close_job(job.id)
     job.record(leases, cursor=4, last=True)
@@ -130,7 +122,7 @@ def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcom
     errors = {
         "submitter": cost.total - paid,
         "workers": cost.workers - job.balance(job.worker.account),
-        "verifiers": cost.verifiers + cost.gas - sum(job.balance(verifier.account) for verifier in job.verifiers),
+        "verifier": cost.verifier + cost.gas - job.balance(job.verifier.account),
         "coordinator": cost.fees - job.balance(chain.deployment.coordinator),
     }
     return Outcome(cost=cost, errors=errors, gas_used=job.gas_used)

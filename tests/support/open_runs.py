@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,7 +20,7 @@ FUNDING_SECONDS = 86_400
 def open_pool(
     net: TestNetwork,
     organizer: Party,
-    verifiers: Sequence[Party],
+    verifier: Party,
     *,
     spec: JobSpec | None = None,
     proposal: Proposal = PROPOSAL,
@@ -30,7 +29,7 @@ def open_pool(
     """Open a pool whose smallest pledge is a hundredth of its target. Further arguments change `make_terms`."""
     spec = spec or replace(make_spec(), tokenizer=TOKENIZER)
     shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
-    terms = make_terms(net, verifiers, **{"job_file": spec.digest(), "deadline": 86_400} | shape | changes)
+    terms = make_terms(net, verifier, **{"job_file": spec.digest(), "deadline": 86_400} | shape | changes)
     chain = organizer.cold_chain
     target = chain.reader.call(chain.market.functions.budgetOf(encode_terms(terms)))
     closes_at = chain.head_time() + FUNDING_SECONDS

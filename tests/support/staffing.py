@@ -52,11 +52,11 @@ def measure(request: JobRequest, plan: JobPlan, num_staffed: int) -> Soundness:
 
     evaluating = count_evaluations(spec.training) * plan.workload.validation_seconds(spec)
     seconds = run.verifier_seconds + evaluating + VERIFIER_PRESENCE * (run.seconds + run.settling_seconds)
-    record_cost = fees.record_cost(spec, 1, market.gas_price, num_staffed=num_staffed)
+    record_cost = fees.record_cost(spec, market.gas_price, num_staffed=num_staffed)
     gas = (fees.UNPAID_RECORDS + run.num_rounds) * record_cost
-    gas += fees.samples_cost(run.num_samples, 1, market.gas_price)
+    gas += fees.settling_cost(spec, market.gas_price, num_transactions=run.num_replays)
     return Soundness(
-        verifier_pay=total_verifier_pay(terms) / (gas + rates.step_price(plan.verifiers[0].hourly_price, seconds)),
+        verifier_pay=total_verifier_pay(terms) / (gas + rates.step_price(plan.verifier.hourly_price, seconds)),
         deadline=terms.deadline / run.seconds,
         seconds=run.seconds,
     )

@@ -10,11 +10,11 @@ from dataclasses import replace
 from typing import Any
 
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.market import Job, LeaseId, Report, Settlement, Work
-from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS, Outcome, Sample
+from sentinel_market.protocol.market import MAX_IDLE_SECONDS, Job, LeaseId, Report, Work
+from sentinel_market.protocol.settlement import Outcome, Position, Settlement
 from sentinel_market.utils.errors import TransactionRejectedError
 from testbed.in_memory import ManualClock, MemoryChain
-from testbed.jobs_on_chain import make_acceptance, make_terms, sign_digest
+from testbed.jobs_on_chain import make_acceptance, make_terms
 from testbed.localnet import LocalNet, Party, TestNetwork
 
 # The amounts are odd, so that every division has a remainder.
@@ -36,22 +36,23 @@ class TwinChains:
     """Two chains with the same accounts, on which time passes only in `wait`. A move returns its error's name or None.
 
     Attributes:
-        verifiers: Those of every job, of which two must sign.
+        verifier, judge: The verifier of every job, and the network's other verifier.
         outcomes: How often each kind of move has had each error, or none.
     """
 
     def __init__(self, net: TestNetwork) -> None:
         self.net, self.real = net, net.reader
         self.owner, self.submitter = net.owner, net.party()
-        self.verifiers = [net.verifier() for _ in range(3)]
+        self.verifier, self.judge = net.verifier(), net.verifier()
         self.workers: dict[str, Party] = {}
         self.outcomes: Counter[tuple[str, str | None]] = Counter()
         self._clock = ManualClock()
         self.memory = MemoryChain(None, self._clock, **vars(self.real.deployment))
         self.memory.domain = self.real.domain
-        for party in (self.submitter, *self.verifiers):
+        self.memory.owner_account = self.owner.account
+        for party in (self.submitter, self.verifier, self.judge):
             self.memory.hot_keys[party.account] = party.key.address
-        for party in self.verifiers:
+        for party in (self.verifier, self.judge):
             self.memory.admit(party.account)
 
     def add_workers(self, count: int, stake: int = STAKE) -> list[str]:
@@ -67,7 +68,7 @@ class TwinChains:
         """Post a swarm of two slots and 100 steps, unless `changes` say otherwise, and return its id."""
         prices = {"price": PRICE, "verifier_price": VERIFIER_PRICE, "start_fee": 701, "storage_fee": 50_021}
         shape = {"replicas": 2, "steps": 100, "stake": STAKE, "deadline": self.real.head_time() + 30 * 86_400}
-        terms = make_terms(self.net, self.verifiers, **(prices | shape | changes))
+        terms = make_terms(self.net, self.verifier, **(prices | shape | changes))
         job_id = self.submitter.cold_chain.market.post_job(terms, len(self.memory.jobs).to_bytes(32))
         self._clock.advance(self.real.head_time() - self._clock.now())
         return self.memory.post_job(terms, submitter=self.submitter.account, job_id=job_id)
@@ -79,7 +80,7 @@ class TwinChains:
     def send(self, kind: str, sender: ChainClient, transact: Callable[[Any], object]) -> str | None:
         self.net.chain.rpc("evm_setNextBlockTimestamp", self.memory.head_time())
         error = find_error(transact, sender)
-        in_memory = find_error(transact, self.memory)
+        in_memory = find_error(transact, self.memory.connect(sender.address))
         assert in_memory == error, f"{kind} gives {in_memory} in memory, and {error} on the contracts"
         self.outcomes[kind, error] += 1
         return error
@@ -88,8 +89,8 @@ class TwinChains:
         sender = self.workers[worker].chain
         return self.send("claim", sender, lambda chain: chain.market.claim_slot(job_id, slot, worker))
 
-    def leave(self, job_id: str, lease: LeaseId) -> str | None:
-        sender = self.workers[self.memory.get_lease(job_id, lease).worker].chain
+    def leave(self, job_id: str, lease: LeaseId, *, sender: ChainClient | None = None) -> str | None:
+        sender = sender or self.workers[self.memory.get_lease(job_id, lease).worker].chain
         return self.send("leave", sender, lambda chain: chain.market.leave_slot(job_id, lease))
 
     def unbond(self, worker: str, amount: int) -> str | None:
@@ -101,47 +102,41 @@ class TwinChains:
     def remove(self, verifier: Party) -> str | None:
         return self.send("remove", self.owner.cold_chain, lambda chain: chain.registry.remove(verifier.account))
 
-    def close(self, job_id: str) -> str | None:
-        return self.send("close", self.submitter.chain, lambda chain: chain.market.close_job(job_id))
+    def close(self, job_id: str, *, sender: ChainClient | None = None) -> str | None:
+        return self.send("close", sender or self.submitter.chain, lambda chain: chain.market.close_job(job_id))
 
     def refund(self, job_id: str) -> str | None:
         return self.send("refund", self.submitter.chain, lambda chain: chain.market.refund_job(job_id))
 
-    def record(self, job_id: str, steps: Mapping[LeaseId, int], *, signers: int = 3, **changes: Any) -> str | None:
+    def record(
+        self, job_id: str, steps: Mapping[LeaseId, int], *, sender: ChainClient | None = None, **changes: Any
+    ) -> str | None:
         job = self.memory.get_job(job_id)
         work = tuple(Work(**vars(lease), steps=count, newest_update=_DIGEST) for lease, count in steps.items())
         record = replace(make_acceptance(job), parent=job.newest_record, work=work, **changes)
-        signatures = sign_digest(self.real.domain.record_digest(record), job.terms.verifiers, self.verifiers[:signers])
-        return self.send("record", self.submitter.chain, lambda chain: chain.market.close_round(record, signatures))
+        return self.send("record", sender or self.verifier.chain, lambda chain: chain.market.close_round(record))
 
-    def settle(self, job_id: str, sample: Sample, outcome: Outcome, *, signers: int = 3) -> str | None:
-        verdict = Settlement(
-            job=job_id, sample=sample.number, worker=sample.worker, steps=sample.steps, outcome=outcome
-        )
-        members = self.memory.jobs[job_id].terms.verifiers
-        signatures = sign_digest(self.real.domain.settlement_digest(verdict), members, self.verifiers[:signers])
-        return self.send("settle", self.submitter.chain, lambda chain: chain.market.settle(verdict, signatures))
+    def settle(self, job_id: str, *settlements: Settlement, sender: ChainClient | None = None) -> str | None:
+        sender = sender or self.verifier.chain
+        return self.send("settle", sender, lambda chain: chain.market.settle(job_id, settlements))
 
-    def resolve(self, job_id: str, number: int, *, release: bool) -> str | None:
-        sender = self.owner.cold_chain
-        return self.send("resolve", sender, lambda chain: chain.market.resolve_sample(job_id, number, release=release))
+    def resolve(self, job_id: str, worker: str, *, sender: ChainClient | None = None, **decision: bool) -> str | None:
+        sender = sender or self.owner.cold_chain
+        return self.send("resolve", sender, lambda chain: chain.market.resolve_pay(job_id, worker, **decision))
 
-    def slash(self, job_id: str, lease: LeaseId) -> str | None:
-        reporter, judge = self.verifiers[:2]
+    def slash(self, job_id: str, lease: LeaseId, *, judge: Party | None = None) -> str | None:
+        reporter, judge = self.verifier, judge or self.judge
         parties = {"key": self.memory.get_lease(job_id, lease).key, "reporter": reporter.account}
         report = Report(job=job_id, accused=lease, violation=_DIGEST, evidence=_DIGEST, **parties)
         case = bytes.fromhex(self.real.domain.report_digest(report))
         signatures = reporter.key.sign(case), {judge.account: judge.key.sign(case)}
         return self.send("slash", reporter.chain, lambda chain: chain.court.slash(report, *signatures))
 
-    def list_samples(self, job_id: str) -> list[Sample]:
-        return self.memory.list_samples(self.memory.get_job(job_id))
-
     def compare_job(self, job_id: str) -> Job:
-        """Assert that a job and its samples are the same on both chains, and return it."""
+        """Assert that a job and its positions are the same on both chains, and return it."""
         job, in_memory = self.real.market.get_job(job_id), self.memory.get_job(job_id)
         _assert_same(replace(in_memory, block=job.block, newest_record_block=job.newest_record_block), job)
-        _assert_same(self.memory.list_samples(in_memory), self.real.market.list_samples(job))
+        _assert_same(self.memory.list_job_positions(in_memory), self.real.market.list_job_positions(job))
         return job
 
     def compare_account(self, account: str) -> None:
@@ -156,6 +151,8 @@ class TwinChains:
             self.compare_job(job_id)
             for lease in posted.leases:
                 _assert_same(memory.get_lease(job_id, lease), market.get_lease(job_id, lease, block=block))
+            for number in range(posted.payroll.highest_settlement + 2):
+                _assert_same(memory.has_settlement(job_id, number), market.has_settlement(job_id, number, block=block))
             for worker in self.workers:
                 _assert_same(memory.get_position(job_id, worker), market.get_position(job_id, worker, block=block))
         for worker in self.workers:
@@ -204,14 +201,14 @@ class RandomPlayer:
     def play(self, job_id: str, *, may_end: bool) -> None:
         """Make one move in a job. Only if it `may_end`, a move can end the job on purpose."""
         job = self._twins.memory.get_job(job_id)
-        has_samples = bool(job.payroll.steps.held + job.payroll.steps.frozen)
+        is_undecided = bool(job.payroll.steps.held + job.payroll.steps.frozen)
         weights = {
             self._claim: 1 if job.is_closed else 1 + 4 * (len(job.slots) - len(job.holders)),
             self._record: (1 if job.has_ended else 10) * job.claimed,
             self._leave: (1 if job.has_ended else 3) * job.claimed,
             self._slash: job.claimed,
-            self._settle: 6 * has_samples,
-            self._resolve: (3 if job.has_ended else 0.3) * has_samples,
+            self._settle: 6 * is_undecided + 1 * job.claimed,
+            self._resolve: (3 if job.has_ended else 0.3) * is_undecided,
             self._refund: 3 if job.has_ended else 0.3,
             self._move_money: 2,
             self._wait: 4,
@@ -226,6 +223,16 @@ class RandomPlayer:
     def _prefer(self, likely: Sequence[Any], possible: Sequence[Any]) -> Any:
         return self._random.choice(possible if self._rarely() or not likely else likely)
 
+    def _choose_sender(self) -> ChainClient | None:
+        """Return None, which stands for the right sender, or rarely a key that has another role."""
+        twins = self._twins
+        others = [twins.judge.chain, twins.submitter.chain, twins.verifier.cold_chain]
+        return self._random.choice(others) if self._rarely() else None
+
+    def _choose_position(self, job: Job, *, prefers: Callable[[Position], int]) -> Position:
+        positions = [self._twins.memory.get_position(job.id, worker) for worker in self._twins.workers]
+        return self._prefer(list(filter(prefers, positions)), positions)
+
     def _list_leases(self, job: Job) -> list[LeaseId]:
         return list(self._twins.memory.jobs[job.id].leases)
 
@@ -239,7 +246,7 @@ class RandomPlayer:
 
     def _leave(self, job: Job) -> None:
         lease = self._prefer(list(job.holders), self._list_leases(job))
-        self._twins.leave(job.id, lease)
+        self._twins.leave(job.id, lease, sender=self._choose_sender())
         self._twins.compare_account(self._twins.memory.get_lease(job.id, lease).worker)
 
     def _record(self, job: Job, *, last: bool = False) -> None:
@@ -248,25 +255,35 @@ class RandomPlayer:
         steps = {self._prefer(newest, leases): self._prefer(range(6), [0, 9, 1000]) for _ in job.slots}
         dropped = tuple(self._random.choice(leases) for _ in job.slots if self._rarely())
         faulty = dropped[: self._random.randint(0, 1)]
-        self._twins.record(job.id, steps, signers=self._prefer([3], [1, 2]), dropped=dropped, faulty=faulty, last=last)
+        self._twins.record(job.id, steps, sender=self._choose_sender(), dropped=dropped, faulty=faulty, last=last)
 
     def _slash(self, job: Job) -> None:
-        self._twins.slash(job.id, self._random.choice(self._list_leases(job)))
+        twins = self._twins
+        judge = self._prefer([twins.judge], [twins.verifier, twins.submitter])
+        twins.slash(job.id, self._random.choice(self._list_leases(job)), judge=judge)
 
     def _settle(self, job: Job) -> None:
-        samples = self._twins.list_samples(job.id)
-        due = [sample for sample in samples if sample.is_closed and sample.outcome == Outcome.PENDING]
-        sample = self._prefer(due, samples)
-        if self._rarely():
-            change = self._random.choice([{"number": 0}, {"steps": sample.steps + 1}, {"worker": job.submitter}])
-            sample = replace(sample, **change)
-        outcome = self._prefer([Outcome.PASSED, Outcome.FAILED, Outcome.SPOILED, Outcome.DAMAGED], list(Outcome))
-        self._twins.settle(job.id, sample, outcome, signers=self._prefer([3], [1, 2]))
-        self._twins.compare_account(sample.worker)
+        first = job.payroll.highest_settlement + 1
+        settlements = [self._draw_settlement(job, first + index) for index in range(self._prefer([1, 2], [0, 3]))]
+        self._twins.settle(job.id, *reversed(settlements), sender=self._choose_sender())
+        for settlement in settlements:
+            self._twins.compare_account(settlement.worker)
+
+    def _draw_settlement(self, job: Job, unused_number: int) -> Settlement:
+        position = self._choose_position(job, prefers=lambda position: position.steps.held)
+        held = position.steps.held
+        return Settlement(
+            number=self._prefer([unused_number], range(unused_number + 2)),
+            worker=position.worker,
+            steps=self._prefer([held, held // 2, 1], [0, held + 1]),
+            outcome=self._random.choice(list(Outcome)),
+            first_merged_round=self._random.randint(0, job.rounds),
+        )
 
     def _resolve(self, job: Job) -> None:
-        number = self._random.randint(0, job.payroll.num_samples + 1)
-        self._twins.resolve(job.id, number, release=self._random.random() < 0.5)
+        position = self._choose_position(job, prefers=lambda position: position.steps.held + position.steps.frozen)
+        frozen, release = self._random.choices([False, True], k=2)
+        self._twins.resolve(job.id, position.worker, sender=self._choose_sender(), frozen=frozen, release=release)
 
     def _refund(self, job: Job) -> None:
         self._twins.refund(job.id)
@@ -279,10 +296,10 @@ class RandomPlayer:
 
     def _wait(self, job: Job) -> None:
         """Wait briefly, or until the last second before a period ends, or until it ends."""
-        times = [job.payroll.next_closing_at, job.ends_at, job.ends_at + SLASHABLE_SECONDS]
+        times = [job.ends_at, job.ends_at + SLASHABLE_SECONDS]
         times += [self._twins.memory.get_lease(job.id, lease).slashable_until for lease in self._list_leases(job)]
         is_staffed = all(other.holders or other.is_closed for other in self._twins.memory.iter_jobs())
-        longest = MAX_SAMPLE_SECONDS if is_staffed else SLASHABLE_SECONDS  # A day without workers closes a job.
+        longest = 3 * MAX_IDLE_SECONDS if is_staffed else SLASHABLE_SECONDS  # A day without workers closes a job.
         waits = [time - job.time for time in times if 0 < time - job.time <= longest]
         self._twins.wait(self._random.choice([*waits, HOLD_SECONDS, 100]) - self._random.randint(0, 1))
 
@@ -291,6 +308,6 @@ class RandomPlayer:
         if way == "last record":
             self._record(job, last=True)
         elif way == "close":
-            self._twins.close(job.id)
+            self._twins.close(job.id, sender=self._choose_sender())
         else:
-            self._twins.remove(self._random.choice(self._twins.verifiers))
+            self._twins.remove(self._random.choice([self._twins.verifier, self._twins.judge]))

@@ -1,7 +1,7 @@
-"""Measure and publish the validation loss, in parts of about one step's work, so that no vote waits.
+"""Measure and publish the validation loss, in parts of about one step's work, so that no record waits.
 
 `verifier.jobs.loop` calls `schedule` when a round record on the chain names a new checkpoint, and `evaluate_part`
-whenever there is nothing to check or to sign. Each verifier measures every loss, and trusts no other verifier's.
+whenever there is no step to check.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class _PendingEvaluation:
 
 
 class ValidationEvaluator:
-    """The evaluations of one verifier in one job, oldest first."""
+    """The evaluations of one job, oldest first."""
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
         self._checkpoints = checkpoints

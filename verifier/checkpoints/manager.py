@@ -1,9 +1,9 @@
 """Keep a job's checkpoints on this machine, and upload a checkpoint only when somebody needs it.
 
-Each vote carries the manifest of its checkpoint, which is small, and a swarm's merged updates. The tensors are uploaded
+A round's message carries the small manifest of its checkpoint, and a swarm's merged updates. The tensors are uploaded
 
-- before the vote, for the last record (see `votes`);
-- before the next vote, for a checkpoint that `save_steps` keeps;
+- before the last record;
+- before the next record, for a checkpoint that `save_steps` keeps;
 - after the job's end, for the best checkpoint, and for a closed job's last checkpoint (see `evaluation`);
 - in the background, once in `checkpoint_steps` or `checkpoint_rounds`, so that catching up stays short and older blobs
   can be deleted;
@@ -46,7 +46,7 @@ class _Upload:
 
     Attributes:
         steps, rounds: The job's steps and records at the newest of these checkpoints.
-        is_needed: Whether votes wait for the upload, which replaces lost blobs or is due to `save_steps`.
+        is_needed: Whether records wait for the upload, which replaces lost blobs or is due to `save_steps`.
         error: The error of the last attempt.
         failures: The number of failed attempts.
     """
@@ -61,7 +61,7 @@ class _Upload:
 
 
 class CheckpointManager:
-    """The checkpoints of one verifier in one job. Use the manager from one thread, and call `close`.
+    """The verifier's checkpoints of one job. Use the manager from one thread, and call `close`.
 
     Attributes:
         newest: The manifest of the state that `load` has read last.
@@ -87,7 +87,7 @@ class CheckpointManager:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether votes wait for the upload, which is either needed or two checkpoint intervals behind."""
+        """Whether records wait for the upload, which is either needed or two checkpoint intervals behind."""
         if not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
         snapshot = self._session.snapshot
@@ -198,7 +198,7 @@ class CheckpointManager:
         is_due = steps // self._interval > self._uploaded_steps // self._interval
         is_due |= self._count_due_uploads(snapshot) >= 1
         if self._session.spec.count_saves(steps - snapshot.plan.parent_steps, steps):
-            # The next vote waits, so this checkpoint stays the newest until it has arrived, also across a restart.
+            # The next record waits, so this checkpoint stays the newest until it has arrived, also across a restart.
             self._start_upload(snapshot, is_needed=True)
         elif is_due and not self.is_uploading:
             self._start_upload(snapshot, is_needed=False)
@@ -247,7 +247,7 @@ class CheckpointManager:
         threading.Thread(target=self._send, args=(self._upload,), name="checkpoint upload", daemon=True).start()
 
     def _send(self, upload: _Upload) -> None:
-        """Upload the missing blobs, and retry until the coordinator has all. A vote's merged updates go first."""
+        """Upload the missing blobs, and retry until the coordinator has all. A round's merged updates go first."""
         job_id = self._session.job_id
         warnings = WarningLog(log)
         while not upload.is_over.is_set():
@@ -269,7 +269,7 @@ class CheckpointManager:
                 self._uploaded_steps = upload.steps
                 self._uploaded_rounds = upload.rounds
                 upload.is_over.set()
-                self._session.wake()  # A vote may be waiting for this upload.
+                self._session.wake()  # A record may be waiting for this upload.
 
     def _list_files(self, checkpoint: str | None) -> list[str]:
         """Return the digests of a checkpoint's blobs with its manifest last, or [] if the checkpoint is not stored."""

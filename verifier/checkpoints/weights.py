@@ -15,7 +15,7 @@ from verifier.steps.context import JobContext
 
 
 class WeightsCheck:
-    """The row check of one verifier in one job. The loop and the replay thread may both call it.
+    """The row check in one job. The loop and the replay threads may all call it.
 
     Its methods take the device lock, so the caller must not hold it. They raise ProcessFailedError if the job's process
     fails, and RecoverableError if the job's starting checkpoint is needed and cannot be downloaded now.
@@ -30,15 +30,15 @@ class WeightsCheck:
         # The outbox deletes the files that lie directly in the job's folder.
         self._file = session.participant.directory / session.job_id / "row_check" / "start_rows"
         self._checks_merges = spec.is_swarm and spec.training.has_local_steps
-        self._checks_samples = spec.is_swarm and not spec.training.has_local_steps and not spec.model.is_lora
+        self._checks_replays = spec.is_swarm and not spec.training.has_local_steps and not spec.model.is_lora
 
     def is_damaged(self, weights: Sequence[Tensor]) -> bool:
-        """Return whether a sample's weights fail the check. Only a synchronous swarm that trains all weights runs it.
+        """Return whether an update's weights fail the check. Only a synchronous swarm that trains all weights runs it.
 
         Args:
             weights: The weights of each stage: fp32, shape [N].
         """
-        if not self._checks_samples:
+        if not self._checks_replays:
             return False
         start_rows = self.count_start_rows()
         with self._context.checker.device:
@@ -49,7 +49,7 @@ class WeightsCheck:
 
         The first call saves the count, because the submitter can delete those weights before the last settlement.
         """
-        if not (self._checks_merges or self._checks_samples):
+        if not (self._checks_merges or self._checks_replays):
             return 0
         with suppress(FileNotFoundError, ValueError):
             return int(self._file.read_bytes())

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-import verifier.turns
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.estimates.machines import find_worker_shortage
 from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
@@ -68,10 +67,10 @@ _RECHECK_SECONDS: Final = 60
 _MAX_DOUBLINGS: Final = 8
 """The pause before a failed replay is retried doubles at most this often."""
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
-_MAX_BOGUS_REPORTS: Final = 32
-"""A judge ignores a reporter after this many refused or undecided reports in a job, to save its quota of rulings."""
 _MAX_DISSENTS: Final = 2
 """Judging ends after this many rulings against a report. Unless verifiers collude, one such ruling is honest."""
+SEND_DELAY_SECONDS: Final = 3.0
+"""The signers take turns to send a slash. Each waits this long, plus a poll, for the signer before it."""
 
 
 def count_turns(
@@ -232,11 +231,10 @@ class Judge:
         job = chain.market.get_job(job_id, block=block)
         spec = docket.spec = docket.spec or require_job_file(participant, job)
         admitted = chain.registry.list_verifiers(block=block)
-        keys = dict(zip(admitted, read_signing_keys(chain, admitted), strict=True))
+        keys = {account: read_signing_keys(chain, account) for account in admitted}
         messages = [signed for signed in docket.messages if _is_authorized(signed, job, keys)]
         cases = collect_cases(messages, chain.court.list_slashes(job), chain.domain)
-        ignored = _find_bogus_reporters(cases, participant.account)
-        cases = [case for case in cases if case.report.reporter not in ignored and self._is_open(case, job, docket)]
+        cases = [case for case in cases if self._is_open(case, job, docket)]
         for case_id in docket.cases.keys() - {case.id for case in cases}:
             docket.cases.pop(case_id).stopping.set()
 
@@ -264,7 +262,8 @@ class Judge:
             )
             if turns is None:
                 progress.stopping.set()
-                self._send_slash(case, progress)
+                if not self._awaits_settlement(job, progress.account):
+                    self._send_slash(case, progress)
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
             else:
@@ -383,6 +382,18 @@ class Judge:
         participant.coordinator.post_message(case.report.job, sign_message(participant.key, message).envelope)
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
+    def _awaits_settlement(self, job: Job, account: str) -> bool:
+        """Return whether a slash waits, because it would return the last held pay of an ended swarm.
+
+        The job's verdict would then be final before the verifier has settled the failed replay, and so counted the
+        false update. The account stays slashable meanwhile. The wait ends long before the owner may decide that pay.
+        """
+        held = job.payroll.steps.held
+        is_recent = job.has_ended and job.time < job.ends_at + self._deployment.slashable_period // 2
+        if not job.terms.round_kind.has_pay_periods or not held or not is_recent:
+            return False
+        return self._participant.chain.market.get_position(job.id, account, block=job.block).steps.held == held
+
     def _send_slash(self, case: Case, progress: _Progress) -> None:
         """Send a slash that has enough proven countersignatures, in this signer's turn."""
         participant = self._participant
@@ -391,7 +402,7 @@ class Judge:
         signers = [*countersignatures, case.report.reporter]
         if len(countersignatures) < needed or participant.account not in signers or case.signature is None:
             return
-        delay = verifier.turns.SEND_DELAY_SECONDS + participant.idle_seconds
+        delay = SEND_DELAY_SECONDS + participant.idle_seconds
         if progress.send_at is None:
             progress.send_at = self._clock.now() + signers.index(participant.account) * delay
         if self._clock.now() >= progress.send_at:
@@ -405,21 +416,11 @@ class Judge:
                     self._warnings.warn(error)
 
 
-def _find_bogus_reporters(cases: Collection[Case], judge: str) -> set[str]:
-    """Return the reporters that have reached `_MAX_BOGUS_REPORTS`. Only the judge's own rulings count."""
-    counts: Counter[str] = Counter()
-    for case in cases:
-        for ruling in case.rulings:
-            if ruling.verifier == judge and ruling.outcome != "upheld":
-                counts[case.report.reporter] += 1
-    return {reporter for reporter, count in counts.items() if count >= _MAX_BOGUS_REPORTS}
-
-
 def _is_authorized(
     signed: Signed[ReportMessage | RulingMessage], job: Job, keys: Mapping[str, Collection[str]]
 ) -> bool:
-    """Return whether an admitted verifier has signed a message in its own name. Reporters must serve the job."""
+    """Return whether an admitted verifier has signed a message in its own name. Only the job's verifier reports."""
     message = signed.message
     if isinstance(message, RulingMessage):
         return signed.signer in keys.get(message.verifier, ())
-    return message.report.reporter in job.terms.verifiers and signed.signer in keys.get(message.report.reporter, ())
+    return message.report.reporter == job.terms.verifier and signed.signer in keys.get(message.report.reporter, ())

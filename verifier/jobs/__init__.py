@@ -4,7 +4,7 @@
 |---|---|
 | `table` | follows each job that names this verifier, from its posting to its end |
 | `acceptance` | inspects a new job, and accepts or refuses it |
-| `pools` | checks that a pool's job is the proposed run, and that its first weights are not cheap |
+| `pools` | checks that a pool's job is the proposed run |
 | `capacity` | chooses the jobs that get this machine's memory and time |
 | `loop` | verifies one job, round after round |
 """

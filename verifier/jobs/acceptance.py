@@ -65,6 +65,7 @@ class Inspection:
         compute_seconds: The part of that time in which the verifier computes.
         audit_seconds: The time of one audit, with all local steps.
         start_seconds: The time for which the start fee pays. See `JobWorkload.start_seconds`.
+        spare_devices: The devices that load the model too, and only replay a swarm's updates.
     """
 
     spec: JobSpec
@@ -73,11 +74,7 @@ class Inspection:
     compute_seconds: float = 0.0
     audit_seconds: float = 0.0
     start_seconds: float = 0.0
-
-    @property
-    def memory(self) -> Resources:
-        """The demand of a short task, which loads the model but takes no lasting share of the time."""
-        return replace(self.demand, time_share=0.0)
+    spare_devices: tuple[str, ...] = ()
 
     def remaining_seconds(self, job: Job) -> float:
         """Return this verifier's remaining compute time for the job, up to the job's deadline."""
@@ -128,28 +125,30 @@ def inspect_job(
         try:
             [inspection] = call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)
             if not job.is_accepted and policy.machine is not None and _needs_judges(participant, job, spec):
-                case = (spec, _read_court(participant, job, spec), job.terms.verifiers)
+                case = (spec, _read_court(participant, job, spec), job.terms.verifier)
                 call_all([child], require_judges, *case, timeout=INSPECTION_SECONDS, stopping=stopping)
         except ProcessFailedError as error:
             raise ConfigError(f"its model or its data cannot be checked: {error}") from None
     return replace(inspection, spec=spec) if proposed else inspection
 
 
-def start_job_process(participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy) -> JobProcess:
-    """Load all stages of a job that has passed `inspect_job`. It raises the errors of `JobProcess`.
+def start_job_process(
+    participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy, devices: Devices
+) -> JobProcess:
+    """Load all stages of a job that has passed `inspect_job` on these devices. It raises the errors of `JobProcess`.
 
     Held pay waits for replays, and a submitter can withdraw its model from the Hub at any time. So a swarm's base model
     stays approved and in the store for as long as this verifier keeps the job's folder, also across restarts.
     """
-    holds_pay = spec.round_kind.holds_pay
+    has_pay_periods = spec.round_kind.has_pay_periods
     process = JobProcess(
         spec,
         range(spec.parallelism.stages),
-        participant.devices,
-        policy=replace(policy.for_models(job.submitter), is_approved=holds_pay),
+        devices,
+        policy=replace(policy.for_models(job.submitter), is_approved=has_pay_periods),
         stopping=participant.stopping,
     )
-    if holds_pay and spec.model.is_on_hub:
+    if has_pay_periods and spec.model.is_on_hub:
         try:
             pin_model(spec.model.digest, _find_model_marker(participant, job))
         except OSError:
@@ -223,9 +222,13 @@ def _inspect(
     num_ranks = len(choose_rank_devices(spec, devices))
     capacity = measure_capacity(machine)
     plans = rank.list_rank_plans(spec, devices.name, role="verifier", num_ranks=num_ranks)
-    plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_ranks)
+    # The listed GPU memory is that of one device, unless all devices share each step.
+    num_listed = devices.count if devices.tensor_parallel else 1
+    plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_listed)
+    spare_devices = _list_spare_devices(spec, devices, num_copies=capacity.host_bytes // plan.host_bytes)
+    host_bytes = (1 + len(spare_devices)) * plan.host_bytes
     if machine is None:
-        return Inspection(spec=spec, demand=Resources(host_bytes=plan.host_bytes))
+        return Inspection(spec=spec, demand=Resources(host_bytes=host_bytes), spare_devices=spare_devices)
     delay = None if data is None else find_verifier_delay(spec, machine)
     if delay:
         raise ConfigError(f"this machine is {delay.reason}")
@@ -233,8 +236,8 @@ def _inspect(
     workloads = [(workload_on(item, machine), item) for item in spec.by_class]
     compute_seconds = max(workload.checking_seconds(item) for workload, item in workloads) / spec.training.steps
     demand = Resources(
-        host_bytes=plan.host_bytes,
-        gpu_bytes=num_ranks * plan.device_bytes,
+        host_bytes=host_bytes,
+        gpu_bytes=num_listed * plan.device_bytes,
         time_share=min(1.0, compute_seconds * spec.parallelism.replicas / rates.planned_step_seconds(spec)),
     )
     paid_seconds = verifier_seconds(spec, machine)
@@ -245,7 +248,15 @@ def _inspect(
         compute_seconds=compute_seconds,
         audit_seconds=max(workload.update_audit_seconds(item.training) for workload, item in workloads),
         start_seconds=verifier_start_seconds(spec, machine),
+        spare_devices=spare_devices,
     )
+
+
+def _list_spare_devices(spec: JobSpec, devices: Devices, *, num_copies: int) -> tuple[str, ...]:
+    """Return the devices that a swarm's main process leaves free, if the host's memory holds that many processes."""
+    if not spec.round_kind.has_pay_periods or len(choose_rank_devices(spec, devices)) > 1:
+        return ()
+    return tuple(devices.rank_names(devices.count)[1:num_copies])
 
 
 def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
@@ -265,13 +276,8 @@ def require_fair_terms(
     spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, start_seconds: float, gas_price: int
 ) -> None:
     """Raise ConfigError if the job pays clearly less than this verifier asks, or workers could stall it for long."""
-    num_verifiers = len(terms.verifiers)
-    price = fees.min_verifier_price(
-        spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds
-    )
-    start_fee = fees.min_start_fee(
-        spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds
-    )
+    price = fees.min_verifier_price(spec, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds)
+    start_fee = fees.min_start_fee(spec, gas_price, hourly_price=hourly_price, start_seconds=start_seconds)
     for name, offered, estimate in (
         ("price of a step for a verifier", terms.verifier_price, price),
         ("start fee", terms.start_fee, start_fee),

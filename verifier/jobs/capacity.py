@@ -1,18 +1,13 @@
-"""A verifier's job scheduler, as pure functions.
-
-All verifiers order their queues by the same facts on the chain. Otherwise two verifiers with room for one job each
-could pick different jobs, and wait for each other forever.
-"""
+"""A verifier's job scheduler, as pure functions."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
+from sentinel_market.protocol.waits import workers_by_stage
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +37,7 @@ class Candidate:
 
     Attributes:
         position: The job's place in the queue, from `queue_position`.
-        is_training: Whether this verifier runs the job, with enough others to sign. Such a job is never preempted.
+        is_training: Whether this verifier runs the job now. Such a job is never preempted.
     """
 
     job_id: str
@@ -56,27 +51,14 @@ def is_staffed(job: Job, min_replicas: int = 1) -> bool:
     return not job.is_closed and min(workers_by_stage(job)) >= min_replicas
 
 
-def queue_position(job: Job, *, has_verifiers: bool) -> tuple[float, int]:
-    """Return a job's sort key. Jobs are served in the order in which their replicas became complete.
-
-    Args:
-        has_verifiers: Whether enough of the job's verifiers are in contact. Otherwise the job comes last.
-    """
-    if not has_verifiers or not is_staffed(job):
+def queue_position(job: Job) -> tuple[float, int]:
+    """Return a job's sort key. Jobs are served in the order in which their replicas became complete."""
+    if not is_staffed(job):
         return math.inf, job.number
     first_claims: dict[int, int] = {}
     for holder in sorted(job.holders.values(), key=lambda holder: holder.claimed_at):
         first_claims.setdefault(holder.id.slot % job.terms.stages, holder.claimed_at)
     return max(first_claims.values()), job.number
-
-
-def has_threshold(
-    job: Job, statuses: Iterable[SeenStatus], states: Sequence[str], *, account: str, contact_seconds: int
-) -> bool:
-    """Return whether enough verifiers can sign: this verifier, and each other that is in contact and in `states`."""
-    others = [seen for verifier, seen in verifier_statuses(job, statuses).items() if verifier != account]
-    ready = [seen for seen in others if seen.age <= contact_seconds and seen.status.state in states]
-    return 1 + len(ready) >= job.terms.threshold
 
 
 def choose_jobs(candidates: Sequence[Candidate], capacity: Resources) -> list[str]:

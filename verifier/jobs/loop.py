@@ -1,13 +1,14 @@
 """The verifier's loop for one job. `verifier.jobs.table` calls `JobVerifier.run`.
 
 The loop begins a round after each record on the chain, and lets `verifier.rounds.solo` or `verifier.rounds.swarm` check
-the steps and vote. It sends a record that has enough votes, lets the auditor settle a swarm's pay, evaluates
-checkpoints in its spare time, and recovers from errors.
+the steps and decide the next record. It sends that record, lets the auditor settle the held pay, evaluates checkpoints
+in its spare time, and recovers from errors.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import closing
 from typing import Final
 
@@ -25,11 +26,12 @@ from sentinel_market.utils.errors import (
     StoppedError,
     TransactionRejectedError,
 )
-from verifier.jobs.capacity import has_threshold, is_staffed
+from sentinel_market.verification.periods import PayPeriod
+from verifier.jobs.capacity import is_staffed
+from verifier.rounds.records import RecordSender
 from verifier.rounds.solo import SoloRound
 from verifier.rounds.state import VerifierState
 from verifier.rounds.swarm import SwarmRound
-from verifier.rounds.votes import RecordSender
 from verifier.steps.context import JobContext
 from verifier.steps.inbox import clear_spool, find_stored_step
 
@@ -68,6 +70,11 @@ class JobVerifier:
         """The digest of the shard for which the job waits, or None."""
         return self._state.shards.missing
 
+    @property
+    def open_periods(self) -> Sequence[PayPeriod]:
+        """The pay periods that still take steps. An idle job must be loaded again when one of them is due."""
+        return self._state.auditor.open_periods
+
     def run(self) -> str | None:
         """Verify until the job has ended or is idle, or `stopping` is set.
 
@@ -94,7 +101,7 @@ class JobVerifier:
         try:
             return self._advance(snapshot)
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
-            # After a failed write, the job starts again from its files, so that no finding stays half published.
+            # After a failed write, the job starts again from its files, so that no report stays half published.
             if isinstance(error, DiskError) or (self._round is None and not self._owes_audits):
                 raise
             if snapshot.job.has_ended and not self._state.reporter.is_uploading and not self._owes_audits:
@@ -120,10 +127,12 @@ class JobVerifier:
         self._state.auditor.follow(snapshot)
         if self._can_compute:
             self._state.auditor.advance(snapshot)
+        self._settle(snapshot)
         current = self._sync_round(snapshot)
         self._proofs.send_backlog()
         current.read_shards()
-        self._state.clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
+        self._state.clocks.observe(snapshot.job, is_watching=self._is_watching)
+        self._state.clocks.ask_to_leave({*snapshot.laggards, *self._state.auditor.turned_away}, snapshot.job)
         self._publish_status(current, snapshot)
 
         # Evaluations normally wait until there is no step to check, but they must not pile up.
@@ -133,23 +142,30 @@ class JobVerifier:
             if isinstance(current, SwarmRound):
                 return True
 
-        # Check the steps that have arrived, and vote if the round can end.
-        if current.advance():
+        # Check the steps that have arrived, and decide the record if the round can end.
+        if not current.is_decided and current.advance():
             return True
 
-        # Send a record that has enough votes. The contract pays its steps or holds their pay, and applies its drops.
-        if not snapshot.job.has_ended:
-            self._sender.send_if_due(snapshot)
+        # Send the record. The contract holds the pay for its steps, and applies its drops.
+        if current.record is not None and not snapshot.job.has_ended:
+            self._sender.send_if_due(current.record)
 
         evaluator.evaluate_part(snapshot)
         if snapshot.job.has_ended and evaluator.is_idle and not self._owes_audits and not self._has_last_uploads():
-            self._state.auditor.delete_if_settled(snapshot)
+            self._state.auditor.delete_if_settled(snapshot.job)
             return False
-        self._wait_for_change(current, snapshot)
-        is_idle = not current.due and self._is_idle(current, snapshot)
+        self._wait_for_change(current)
+        is_idle = current.due is None and self._is_idle(current, snapshot)
         if is_idle and self._state.checkpoints.hand_over(snapshot, evaluator.best):
             self._idle_record = snapshot.plan.parent
         return self._idle_record is None
+
+    def _settle(self, snapshot: JobSnapshot) -> None:
+        """Send the settlements that are decided. A failed transaction must not restart the round's deadline."""
+        try:
+            self._state.auditor.settle(snapshot.job)
+        except (RecoverableError, TransactionRejectedError) as error:
+            self._warnings.warn(error)
 
     def _sync_round(self, snapshot: JobSnapshot) -> AnyRound:
         """Return the current round. Begin a new round after a record, and when the coordinator has lost the feed."""
@@ -163,8 +179,8 @@ class JobVerifier:
 
         current = SwarmRound(state) if session.spec.is_swarm else SoloRound(state)
 
-        # A coordinator that has lost the feed may have lost checkpoints too. A vote from before the loss can still
-        # become a record, so the second round of a feed is checked as well.
+        # A coordinator that has lost the feed may have lost checkpoints too. A record from before the loss can still
+        # reach the chain, so the second round of a feed is checked as well.
         if is_new_feed or self._is_first_round_of_feed:
             state.checkpoints.upload_if_lost(snapshot)
         state.checkpoints.upload_if_due(snapshot)
@@ -188,8 +204,8 @@ class JobVerifier:
         state.context.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
         state.context.checker.begin_round(len(plan.replicas))
         state.shards.begin_round()
-        state.clocks.begin_round(snapshot)
-        # A worker that misses a swarm's cuts is asked to leave. Its delays must not add up to a drop before that.
+        state.clocks.begin_round()
+        # A worker that misses a swarm's deadlines is asked to leave. Its delays must not add up to a drop before that.
         if isinstance(previous, SwarmRound):
             for tracker in previous.trackers:
                 if tracker.fault is None:
@@ -207,19 +223,19 @@ class JobVerifier:
 
     @property
     def _refusal(self) -> str | None:
-        """The error with which the coordinator refuses this verifier's uploads, or None."""
+        """The error with which the coordinator refuses the verifier's uploads, or None."""
         return self._session.outbox.refusal or self._state.storage.refusal
 
     @property
     def _owes_audits(self) -> bool:
-        """Whether proofs wait to be sent again, or a swarm has samples to settle and its process can still run."""
+        """Whether proofs wait to be sent again, or there is pay to settle and the job's process can still run."""
         if self._proofs.backlog and not self._refusal:
             return True
-        return self._can_compute and not self._state.auditor.is_idle
+        return self._can_compute and not self._state.auditor.is_idle(self._state.snapshot.job)
 
     @property
     def _can_compute(self) -> bool:
-        # No new round resets the failures of an ended job. The auditor limits the crashes of each sample by itself.
+        # No new round resets the failures of an ended job. The auditor limits the crashes of each replay by itself.
         return self._round is None or self._round.can_compute or self._state.snapshot.job.has_ended
 
     def _has_last_uploads(self) -> bool:
@@ -236,18 +252,14 @@ class JobVerifier:
         require_working_devices(self._session.participant.devices)
         self._round.process_failures.append(error)
         self._state.auditor.close()  # A paused replay has lost its state, which must not count as a second failure.
-        consequence = "It is started again" if self._round.can_compute else "This verifier votes to end the job"
+        consequence = "It is started again" if self._round.can_compute else "The verifier ends the job"
         log.warning("Job %d: %s. %s.", snapshot.job.number, error, consequence)
 
-    def _is_watching(self, snapshot: JobSnapshot) -> bool:
-        """Return whether this verifier is connected and can vote, and enough verifiers work to sign a record."""
-        presence = self._presence
-        account = self._session.participant.account
-        has_verifiers = has_threshold(
-            snapshot.job, presence.statuses, ["working"], account=account, contact_seconds=self._contact_seconds
-        )
-        can_vote = self._session.is_connected and self._refusal is None and not self._state.checkpoints.is_awaited
-        return can_vote and presence.is_current and has_verifiers and not self._state.shards.is_suspended
+    @property
+    def _is_watching(self) -> bool:
+        """Whether the verifier is connected, and can make a record."""
+        can_record = self._session.is_connected and self._refusal is None and not self._state.checkpoints.is_awaited
+        return can_record and self._presence.is_current and not self._state.shards.is_suspended
 
     def _publish_status(self, current: AnyRound, snapshot: JobSnapshot) -> None:
         if self._state.shards.is_suspended:
@@ -265,17 +277,14 @@ class JobVerifier:
                 seconds_left = max(0, int(wait.deadline.seconds_left))
                 awaited.append(Awaited(worker=wait.worker, seconds=seconds, seconds_left=seconds_left))
         awaited.sort(key=lambda entry: entry.seconds_left)
-        self._presence.set("working", self._sender.describe_failure(snapshot), awaited=awaited)
+        failure = self._sender.describe_failure(snapshot.plan.parent)
+        self._presence.set("working", failure, awaited=awaited, turned_away=sorted(self._state.auditor.turned_away))
 
-    def _wait_for_change(self, current: AnyRound, snapshot: JobSnapshot) -> None:
+    def _wait_for_change(self, current: AnyRound) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the clock of each awaited worker."""
         seconds = self._session.wait()
-        if not self._is_watching(snapshot):
-            return
-        self._state.peers.add_wait(seconds)
-        # While the verifiers owe a record, a worker may be waiting for that record, so its clock stands still.
-        # A record with timeouts does not stop the clocks, because the other verifiers may never agree to it.
-        if current.held_back or any(not record.has_timeouts for record in current.due):
+        # While the verifier owes a record, a worker may be waiting for that record, so its clock stands still.
+        if not self._is_watching or current.due is not None:
             return
         for wait in current.drops.list_waits():
             self._state.clocks.add_wait(wait.worker, wait.message, seconds)

@@ -3,8 +3,7 @@
 | status | activity | cost |
 |---|---|---|
 | checking | `acceptance` inspects it, and may refuse it | a child process, briefly |
-| checking | for a pool, `pools` then tests its first weights, once there is room | a child process with the model |
-| accepted | it waits for the acceptance record, and then for a complete replica | a read of the chain in each poll |
+| accepted | the verifier sends the acceptance, and waits for a complete replica | a read of the chain in each poll |
 | queued | it waits for room, in the order of `capacity.queue_position` | the same |
 | preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
 | starved | it waits for a shard of the data, see `shards` | the same |
@@ -16,23 +15,25 @@ from __future__ import annotations
 import logging
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal
 
+from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.node.availability import Availability
+from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
-from sentinel_market.node.session import JobSession, find_samples_file, require_job_file
+from sentinel_market.node.session import JobSession, find_periods_file, require_job_file
 from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
+from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, State
 from sentinel_market.utils.errors import (
     ConfigError,
     DeviceError,
@@ -46,7 +47,9 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.text import escape_controls, format_count
+from sentinel_market.verification.periods import PayPeriod, list_due
+from verifier.audits.settlements import Settler, list_audited
 from verifier.jobs.acceptance import (
     Inspection,
     inspect_job,
@@ -55,12 +58,13 @@ from verifier.jobs.acceptance import (
     require_room,
     start_job_process,
 )
-from verifier.jobs.capacity import Candidate, Resources, choose_jobs, has_threshold, is_staffed, queue_position
+from verifier.jobs.capacity import Candidate, choose_jobs, is_staffed, queue_position
 from verifier.jobs.loop import JobVerifier
-from verifier.jobs.pools import check_start, require_proposed_run
-from verifier.rounds.votes import IdleJobVoter
+from verifier.jobs.pools import require_proposed_run
+from verifier.rounds.records import send_empty_record
 from verifier.steps.checker import StepChecker
 from verifier.steps.context import JobContext
+from verifier.steps.device import ReplayDevice
 from verifier.steps.inbox import fetch_spooled
 from verifier.steps.proofs import ProofStore
 from verifier.steps.qualifying import QualifyingSteps
@@ -69,13 +73,13 @@ log = logging.getLogger(__name__)
 
 MAX_INSPECTIONS: Final = 4
 """This many jobs are inspected at a time, each from a different submitter."""
-_MAX_VOTES: Final = 4
-"""The most `IdleJobVoter` tasks that run at a time."""
+_MAX_TRANSACTIONS: Final = 4
+"""The most tasks that run at a time only to send a transaction."""
 _MAX_DOUBLINGS: Final = 6
 """The pause before a failed task is retried doubles at most this often."""
 _MIN_SETTLING_PAUSE_SECONDS: Final = 600
 _TICK_SECONDS: Final = 0.1
-_Task = Literal["inspect", "check_start", "vote", "verify"]
+_Task = Literal["inspect", "send", "verify"]
 
 
 @dataclass(kw_only=True)
@@ -84,22 +88,19 @@ class _Entry:
 
     Attributes:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
-        statuses: The other participants' statuses. They are read only while jobs compete for room.
-        has_unchecked_start: Whether this is a pool's job whose first weights have not passed `check_start` yet.
         idle_record: The record after which the job was last found to have nothing to verify.
+        open_periods: The pay periods that were open, and not due, when the job was last unloaded.
         missing_shard: If the job is suspended, the digest of the shard for which it waits.
-        settle_at: The block time before which the job is not loaded again just for its samples.
+        settle_at: The block time before which the job is not loaded again just for its held pay.
         stopping: Ends the task.
         retry_at: No task starts before this time.
     """
 
     job: Job
     status: tuple[State, str] = ("checking", "")
-    statuses: tuple[SeenStatus, ...] = ()
     inspection: Inspection | None = None
-    voter: IdleJobVoter | None = None
-    has_unchecked_start: bool = False
     idle_record: str | None = None
+    open_periods: Sequence[PayPeriod] = ()
     missing_shard: str | None = None
     task: _Task | None = None
     settle_at: int = 0
@@ -112,23 +113,27 @@ class _Entry:
         """Return whether a task may start."""
         return self.task is None and self.status[0] != "refused" and now >= self.retry_at
 
-    def postpone_samples(self) -> None:
+    def postpone_settling(self) -> None:
         """Delay the next attempt to settle. After the job's end, the delay doubles with each attempt."""
         self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
 
     @property
-    def needs_start_check(self) -> bool:
-        """Whether the vote for the acceptance waits for `check_start`."""
-        return self.has_unchecked_start and not self.job.is_accepted
+    def needs_settling(self) -> bool:
+        """Whether it is time to load a swarm for its held pay, even without any worker."""
+        job = self.job
+        if not job.terms.round_kind.has_pay_periods or not job.payroll.steps.held or job.time < self.settle_at:
+            return False
+        # Only a record makes a period longer, so the rule for long periods is off here.
+        return job.has_ended or bool(list_due(self.open_periods, job, num_audits=0))
 
     @property
-    def needs_settling(self) -> bool:
-        """Whether it is time to load the job for its held pay, even without any worker."""
-        return _has_due_samples(self.job) and self.job.time >= self.settle_at
+    def has_audited_pay(self) -> bool:
+        """Whether the job is a single replica with held pay, whose release needs no model."""
+        return not self.job.terms.round_kind.has_pay_periods and self.job.payroll.steps.held > 0
 
     @property
     def needs_model(self) -> bool:
-        """Whether the job can train now, has samples to settle, or may have steps that are in no record yet."""
+        """Whether the job can train now, has pay to settle, or may have steps that are in no record yet."""
         if self.needs_settling:
             return True
         if self.missing_shard or self.job.has_ended:
@@ -169,7 +174,8 @@ class JobTable:
     def is_idle(self) -> bool:
         """Whether no job counts on this verifier."""
         for entry in self._entries.values():
-            is_finished = entry.job.has_ended and entry.task is None and not entry.needs_settling
+            owes_pay = entry.needs_settling or entry.has_audited_pay
+            is_finished = entry.job.has_ended and entry.task is None and not owes_pay
             if entry.status[0] != "refused" and not is_finished:
                 return False
         return True
@@ -191,28 +197,17 @@ class JobTable:
             if entry is not None and entry.job.block == block and not entry.job.has_ended:
                 continue
             job = chain.market.find_job(job_id, block=block) if job_id in job_ids else None
-            if job is not None and self._needs_verifier(job) and self._participant.account in job.terms.verifiers:
+            if job is not None and self._needs_verifier(job) and job.terms.verifier == self._participant.account:
                 self._entries.setdefault(job_id, _Entry(job=job)).job = job
             elif entry is None or entry.task is None:
                 self._ignored.add(job_id)
                 self._entries.pop(job_id, None)
             else:
                 entry.retry_at = float("inf")  # Its task may still upload, but no further task starts.
-                if entry.task == "check_start":
-                    entry.stopping.set()
-
-        competing = self._find_competing()
-        if not self._capacity.holds([inspection.demand for _, inspection in competing]):
-            for entry, _ in competing:
-                if entry.job.terms.threshold > 1:
-                    entry.statuses = self._participant.coordinator.get_statuses(entry.job.id)
-        else:
-            for entry in self._entries.values():
-                entry.statuses = ()
 
         for entry in self._entries.values():
             # An error in a round must not cost the workers the pay of the earlier rounds.
-            if entry.status[0] == "refused" and entry.needs_settling and self._keeps_samples(entry.job):
+            if entry.status[0] == "refused" and entry.needs_settling and self._can_settle(entry.job):
                 self._set_status(entry, "accepted")
             if entry.job.has_ended:
                 entry.missing_shard = None
@@ -221,12 +216,14 @@ class JobTable:
                 # A worker that has not seen the new status yet may still leave, and must not be blamed for that.
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
-    def _keeps_samples(self, job: Job) -> bool:
-        return job.payroll.steps.held > 0 and find_samples_file(self._participant, job.id).exists()
+    def _can_settle(self, job: Job) -> bool:
+        """Return whether a job has held pay that needs no replay, or whose pay periods are on this machine."""
+        has_periods = find_periods_file(self._participant, job.id).exists()
+        return job.payroll.steps.held > 0 and (has_periods or not job.terms.round_kind.has_pay_periods)
 
     def _needs_verifier(self, job: Job) -> bool:
         """Return whether a job takes records, or has held pay that this verifier may be able to settle."""
-        return not job.has_ended or self._keeps_samples(job)
+        return not job.has_ended or self._can_settle(job)
 
     def advance_for(self, seconds: float, stopping: threading.Event) -> None:
         """Start and end tasks for this long.
@@ -240,9 +237,8 @@ class JobTable:
             for entry in self._entries.values():
                 if entry.outcome is not None and entry.outcome.done():
                     self._end_task(entry, entry.outcome)
+            self._start_transactions()  # This comes first, so that pay does not wait for an inspection that fails.
             self._start_inspections()
-            self._start_votes()
-            self._check_next_start()  # It gets freed memory first, because an acceptance cannot wait in the queue.
             self._assign_capacity()
             if stopping.wait(_TICK_SECONDS):
                 return
@@ -286,52 +282,18 @@ class JobTable:
             backlog_seconds=0.0 if job.is_accepted else backlog_seconds,
             seconds_left=max(0, job.terms.deadline - job.time),
         )
-        if pool is None:
-            log.info("Job %d: accepted %s.", job.number, spec.name)
-        entry.has_unchecked_start = pool is not None
-        entry.voter = IdleJobVoter(self._participant, job.id, spec)
+        log.info("Job %d: accepted %s.", job.number, spec.name)
         entry.inspection = inspection
 
-    def _check_next_start(self) -> None:
-        """Test the first weights of one pool's job at a time, in the memory that the running jobs leave free."""
-        if any(entry.task == "check_start" for entry in self._entries.values()):
-            return
+    def _start_transactions(self) -> None:
+        """Send what needs no model: an acceptance, the end of an idle job that is closed, or a single replica's pay."""
         now = self._clock.now()
-        for entry in sorted(self._entries.values(), key=lambda entry: self._refusals[entry.job.submitter]):
-            inspection = entry.inspection
-            if inspection is None or not entry.needs_start_check or not entry.is_ready(now):
-                continue
-            if self._capacity.holds([*self._list_running(), inspection.memory]):
-                self._start_task(entry, "check_start", partial(self._check_start, entry, inspection))
-                return
-            self._set_status(entry, "checking", "other jobs take the memory for the test of its first weights")
-
-    def _check_start(self, entry: _Entry, inspection: Inspection, participant: Participant) -> None:
-        check_start(entry.job, inspection.spec, self._policy, participant)
-        log.info("Job %d: accepted %s.", entry.job.number, inspection.spec.name)
-        entry.has_unchecked_start = False
-
-    def _list_running(self) -> list[Resources]:
-        """Return the demands of the tasks that have loaded a model."""
-        running = []
-        for entry in self._entries.values():
-            if entry.inspection and entry.task == "verify":
-                running.append(entry.inspection.demand)
-            elif entry.inspection and entry.task == "check_start":
-                running.append(entry.inspection.memory)
-        return running
-
-    def _start_votes(self) -> None:
-        """Vote for the acceptance of inspected jobs, and for the end of idle jobs that are closed."""
-        now = self._clock.now()
-        room = _MAX_VOTES - sum(entry.task == "vote" for entry in self._entries.values())
+        room = _MAX_TRANSACTIONS - sum(entry.task == "send" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
-            if entry.job.has_ended or entry.needs_start_check:
-                continue
-            is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
-            if room > 0 and is_due and entry.is_ready(now) and entry.voter is not None:
+            send = _find_transaction(entry) if entry.task is None and now >= entry.retry_at else None
+            if send is not None and room > 0:
+                self._start_task(entry, "send", send)
                 room -= 1
-                self._start_task(entry, "vote", partial(_vote, entry.voter))
 
     def _find_competing(self) -> list[tuple[_Entry, Inspection]]:
         """Return the jobs that are being verified, or could be."""
@@ -345,39 +307,18 @@ class JobTable:
         return competing
 
     def _assign_capacity(self) -> None:
-        """Start the jobs whose turn has come. To make room, stop later jobs that still wait for other verifiers."""
+        """Start the jobs whose turn has come."""
         competing = self._find_competing()
-        chosen = choose_jobs([self._to_candidate(entry, inspection) for entry, inspection in competing], self._capacity)
-        running = self._list_running()
+        chosen = choose_jobs([_to_candidate(entry, inspection) for entry, inspection in competing], self._capacity)
         self.has_queue = len(chosen) < len(competing)
         for entry, inspection in competing:
-            if entry.task == "verify":
-                if entry.job.id not in chosen:
-                    entry.stopping.set()
-            elif entry.job.id in chosen and self._capacity.holds([*running, inspection.demand]):
-                running.append(inspection.demand)
-                self._start_task(entry, "verify", partial(self._verify, entry, inspection))
-            else:
+            if entry.job.id not in chosen:
                 self._set_status(entry, "queued", "other jobs take its memory or its time")
+            elif entry.task is None:
+                self._start_task(entry, "verify", partial(self._verify, entry, inspection))
         for entry in self._entries.values():
-            is_accepted_by_others = entry.status[0] == "checking" and entry.inspection and entry.job.is_accepted
-            if is_accepted_by_others or (entry.status[0] == "queued" and not entry.needs_model):
+            if entry.status[0] == "queued" and not entry.needs_model:
                 self._set_status(entry, "accepted")
-
-    def _to_candidate(self, entry: _Entry, inspection: Inspection) -> Candidate:
-        account = self._participant.account
-        are_enough = partial(
-            has_threshold, entry.job, entry.statuses, account=account, contact_seconds=self._contact_seconds
-        )
-        # Until the statuses have been read, assume that the other verifiers are ready.
-        is_unknown = not entry.statuses
-        has_verifiers = is_unknown or are_enough(["checking", "accepted", "queued", "preparing", "working", "starved"])
-        return Candidate(
-            job_id=entry.job.id,
-            demand=inspection.demand,
-            position=queue_position(entry.job, has_verifiers=has_verifiers),
-            is_training=entry.task == "verify" and (is_unknown or are_enough(["preparing", "working"])),
-        )
 
     def _verify(self, entry: _Entry, inspection: Inspection, participant: Participant) -> None:
         """Load a job's model and data, and verify it until it ends or is idle."""
@@ -387,43 +328,51 @@ class JobTable:
         if not has_workers and not snapshot.job.payroll.steps.held:
             entry.idle_record = snapshot.plan.parent
             return
-        with Presence(participant, job.id, "verifier") as presence:
-            presence.set("preparing")
-            process = start_job_process(participant, job, spec, self._policy)
-            with process, JobSession(participant, job.id, spec) as session, ThreadPoolExecutor(1, "replay") as thread:
-                data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-                fetch_shard = partial(fetch_spooled, session, max_bytes=spec.data.shard_bytes)
-                corpus = read_corpus(spec, data, fetch_shard)
-                # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
-                session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
-                del data
-                log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.describe_classes())
-                self._set_status(entry, "accepted")  # Clear the reason, so that a recurring error is logged again.
-                folder = participant.directory / job.id
-                qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
-                context = JobContext(
-                    session=session,
-                    presence=presence,
-                    corpus=corpus,
-                    process=process,
-                    checker=StepChecker(
-                        spec,
-                        process.stages_by_class,
-                        qualifying_steps,
-                        folder=folder / "audits",
-                        proofs=ProofStore(session),
-                    ),
-                    qualifying_steps=qualifying_steps,
-                    audit_seconds=inspection.audit_seconds,
-                    replay_thread=thread,
-                )
-                loop = JobVerifier(context)
-                entry.idle_record = loop.run()
-        if _has_due_samples(snapshot.job) and not participant.stopping.is_set():
-            entry.postpone_samples()
+        with ExitStack() as stack:
+            context = self._load(stack, job, inspection, participant)
+            log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.describe_classes())
+            self._set_status(entry, "accepted")  # Clear the reason, so that a recurring error is logged again.
+            loop = JobVerifier(context)
+            entry.idle_record = loop.run()
+            entry.open_periods = loop.open_periods
+            job = context.session.snapshot.job
         if entry.idle_record is not None:
             entry.missing_shard = loop.missing_shard
             log.info("Job %d: waiting for %s.", job.number, "the submitter" if entry.missing_shard else "workers")
+        elif job.has_ended and job.payroll.steps.held and not participant.stopping.is_set():
+            steps = format_count(job.payroll.steps.held, "held step")
+            raise ConfigError(f"it cannot replay the updates behind {steps}, which only the network's owner can decide")
+
+    def _load(self, stack: ExitStack, job: Job, inspection: Inspection, participant: Participant) -> JobContext:
+        """Connect to a job, and load its model and its data. `stack` closes all that is opened here."""
+        spec = inspection.spec
+        presence = stack.enter_context(Presence(participant, job.id, "verifier"))
+        presence.set("preparing")
+        start_process = partial(start_job_process, participant, job, spec, self._policy)
+        process = stack.enter_context(start_process(participant.devices))
+        spares = [stack.enter_context(start_process(Devices(name=name))) for name in inspection.spare_devices]
+        session = stack.enter_context(JobSession(participant, job.id, spec))
+        data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
+        corpus = read_corpus(spec, data, partial(fetch_spooled, session, max_bytes=spec.data.shard_bytes))
+        # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
+        session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
+        folder = participant.directory / job.id
+        qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
+        checker = StepChecker(
+            spec, process.stages_by_class, qualifying_steps, folder=folder / "audits", proofs=ProofStore(session)
+        )
+        return JobContext(
+            session=session,
+            presence=presence,
+            corpus=corpus,
+            process=process,
+            checker=checker,
+            qualifying_steps=qualifying_steps,
+            audit_seconds=inspection.audit_seconds,
+            replay_threads=stack.enter_context(ThreadPoolExecutor(1 + len(spares), "replay")),
+            spare_devices=[ReplayDevice(spare.stages_by_class) for spare in spares],
+            is_pool=participant.chain.pools.find_pool_number(job) is not None,
+        )
 
     def _start_task(self, entry: _Entry, task: _Task, function: Callable[[Participant], None]) -> None:
         outcome: Future[None] = Future()
@@ -454,14 +403,15 @@ class JobTable:
             with suppress(StoppedError):
                 outcome.result()
             entry.failures = 0
-            self._set_status(entry, "checking" if entry.needs_start_check else "accepted")
+            if entry.status[0] != "refused":
+                self._set_status(entry, "accepted")
             # The next poll of the chain shows the task's effect.
-            pause = 0.0 if task in ("inspect", "check_start") else self._participant.idle_seconds
+            pause = 0.0 if task == "inspect" else self._participant.idle_seconds
         except (ProtocolMismatchError, DeviceError):
             raise
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             # A file that is still being uploaded is asked for again soon, because that costs little.
-            is_cheap = task in ("inspect", "vote") and not isinstance(error, JobUnavailableError)
+            is_cheap = task in ("inspect", "send") and not isinstance(error, JobUnavailableError)
             max_doublings = 1 if is_cheap else _MAX_DOUBLINGS
             pause = self._participant.idle_seconds * 2 ** min(entry.failures, max_doublings)
             entry.failures += 1
@@ -471,7 +421,7 @@ class JobTable:
                 log.exception("Job %d: unexpected error.", entry.job.number)
             if self._availability.reason is None:  # A pause is not the fault of the submitter.
                 self._refusals[entry.job.submitter] += 1
-            entry.postpone_samples()
+            entry.postpone_settling()
             self._set_status(entry, "refused", str(error))
         finally:
             entry.task, entry.outcome = None, None
@@ -502,10 +452,25 @@ class JobTable:
                 sent[job_id] = status, float("inf") if is_final else self._clock.now() + interval
 
 
-def _has_due_samples(job: Job) -> bool:
-    """Return whether the job's end has closed samples with held pay, or a record is due to close one."""
-    return job.payroll.steps.held > 0 and (job.has_ended or job.time >= job.payroll.next_closing_at)
+def _to_candidate(entry: _Entry, inspection: Inspection) -> Candidate:
+    position = queue_position(entry.job)
+    return Candidate(
+        job_id=entry.job.id, demand=inspection.demand, position=position, is_training=entry.task == "verify"
+    )
 
 
-def _vote(voter: IdleJobVoter, _: Participant) -> None:
-    voter.advance()
+def _find_transaction(entry: _Entry) -> Callable[[Participant], None] | None:
+    """Return the task that sends a job's due transaction without its model, or None. A refused job still pays."""
+    job = entry.job
+    if entry.has_audited_pay:
+        return partial(_release_audited_pay, job)
+    if entry.inspection is None or entry.status[0] == "refused" or job.has_ended:
+        return None
+    if not job.is_accepted or (job.is_closed and not entry.needs_model):
+        return partial(send_empty_record, job_id=job.id, spec=entry.inspection.spec)
+    return None
+
+
+def _release_audited_pay(job: Job, participant: Participant) -> None:
+    settler = Settler(participant, Feed(participant.coordinator, job.id))
+    settler.send(job, list_audited(participant.chain, job))

@@ -10,7 +10,7 @@
 | `timeouts` | keeps the clocks of awaited workers |
 | `obstacles` | tests whether the coordinator's storage is why a worker is late |
 | `shards` | awaits a missing shard of the data, and refuses a malformed shard |
-| `votes` | signs a record, and sends it once it has enough votes; contracts/Market.sol then pays |
+| `records` | sends a record to contracts/Market.sol |
 
-In this package, a step is *paid* if a record lists it as work. In a swarm, that pay is held until its settlement.
+In this package, a step is *paid* if a record lists it as work. That pay is held until its settlement.
 """

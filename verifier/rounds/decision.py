@@ -1,14 +1,12 @@
-"""Choose the round records that a verifier signs, as pure functions of the accepted steps and the chain's state.
+"""Choose the record that ends a round, as pure functions of the accepted steps and the chain's state.
 
-There is no leader. Each verifier computes and signs a record, and signs again when the due record changes.
-Verifiers read the same messages and the same chain, so their records converge. Competing records are harmless, because
-the contract takes only the first. A round calls `decide_round_ends` whenever all available steps are checked.
+A round calls `decide_round_end` whenever all available steps are checked.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 from sentinel_market.protocol.causes import Cause
@@ -24,16 +22,14 @@ from sentinel_market.protocol.rounds import (
 )
 
 _FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP)
-_REFUSALS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.LAGGARD)
-"""The causes on which all honest verifiers agree. The others count as timeouts, as they depend on a clock."""
-# A transaction has the gas to record the work of this many slots. A drop costs less than the work of two slots.
+# A transaction has the gas to record the work of this many slots, if each drop counts as two slots.
 _SLOTS_PER_TRANSACTION: Final = 280
 _SLOTS_PER_DROP: Final = 2
 
 
 @dataclass(frozen=True, kw_only=True)
 class RoundSummary:
-    """A verifier's view of a round, once all available steps are checked.
+    """The verifier's view of a round, once all available steps are checked.
 
     Attributes:
         results: The accepted steps of each replica that works in this round.
@@ -43,8 +39,8 @@ class RoundSummary:
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
         failure: The reason to end the job early, if any: training diverges, or steps fail or are too slow here.
         seconds: The time that the round has lasted.
-        is_cut: Whether a swarm's round has passed its deadline for updates, the *cut*. See `verifier.steps.cuts`.
-        late: The workers whose update has missed that cut.
+        is_past_deadline: Whether a swarm's round waits for no more updates. See `verifier.rounds.swarm`.
+        late: The workers whose update has missed that deadline.
         paces: The steps that each worker of a swarm does in a round. The fastest gets the lowest cursor.
     """
 
@@ -55,7 +51,7 @@ class RoundSummary:
     compute_ms: Mapping[LeaseId, int]
     failure: Reason | None
     seconds: float
-    is_cut: bool = False
+    is_past_deadline: bool = False
     late: Collection[LeaseId] = ()
     paces: Mapping[LeaseId, int] = field(default_factory=dict)
 
@@ -71,7 +67,6 @@ class RoundEnd:
         faulty: The dropped workers with a false or malformed step, which costs even a paid worker its deposit.
         last: Whether the job ends with this record.
         failure: The reason for an early end, or None.
-        has_timeouts: Whether a worker is dropped for a timeout, about which verifiers may disagree.
     """
 
     results: tuple[ReplicaResult, ...]
@@ -80,7 +75,6 @@ class RoundEnd:
     faulty: frozenset[LeaseId]
     last: bool
     failure: Reason | None
-    has_timeouts: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +87,6 @@ class Outlook:
         num_intact: The replicas from which steps can still come.
         num_staffed: The replicas that would work in the next round.
         starts_training: Whether the record would name the job's first roster.
-        closes_samples: Whether the record would close a sample of a swarm's held pay.
     """
 
     steps: int
@@ -102,23 +95,9 @@ class Outlook:
     num_intact: int
     num_staffed: int
     starts_training: bool
-    closes_samples: bool
 
 
 DueRule = Callable[[JobSpec, RoundSummary, Outlook], bool]
-
-
-def decide_round_ends(
-    spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule
-) -> list[RoundEnd]:
-    """Return the ends of the round that are due, the preferred end first. The job's last record is always due."""
-    # Clocks differ. So a verifier that finds a worker overdue also signs the record without any timeouts.
-    refused = {worker: drop for worker, drop in summary.drops.items() if drop.cause in _REFUSALS}
-    variants = [replace(summary, drops=refused)]
-    if refused != summary.drops and summary.failure is None:
-        variants.insert(0, summary)
-    ends = [_end_if_due(spec, plan, job, summary=variant, is_due=is_due) for variant in variants]
-    return [end for end in ends if end is not None]
 
 
 def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseId, Reason]:
@@ -131,11 +110,16 @@ def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseI
     return {worker: drops[worker] for worker in ordered[:max_drops]}
 
 
-def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule) -> RoundEnd | None:
-    """Return the end of the round, or None if the round should continue."""
+def decide_round_end(
+    spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule
+) -> RoundEnd | None:
+    """Return the end of the round, or None if the round should continue. The job's last record is always due."""
+    drops = summary.drops
+    if summary.failure is not None:  # The job's failure may be why a worker is late, so only faults cost a deposit.
+        drops = {worker: drop for worker, drop in drops.items() if drop.cause in _FAULTS}
     # A record can drop one lease per slot. The descending order lets the oldest lease overwrite the others.
-    oldest = {worker.slot: worker for worker in sorted(summary.drops, reverse=True)}
-    dropped = {worker: summary.drops[worker] for worker in oldest.values()}
+    oldest = {worker.slot: worker for worker in sorted(drops, reverse=True)}
+    dropped = {worker: drops[worker] for worker in oldest.values()}
 
     expected = set(summary.expected) - dropped.keys()
     dropped = _limit_drops(dropped, spec.num_slots)
@@ -151,7 +135,7 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
     if runs_ahead:
         roster = summary.results[0].plan.members
     else:
-        workers = set(summary.eligible) - summary.drops.keys()
+        workers = set(summary.eligible) - drops.keys()
         cursors = advance_cursors(plan, summary.results)
         roster = build_roster(
             spec, workers, cursors=cursors, compute_ms=summary.compute_ms, paces=summary.paces, late=summary.late
@@ -162,7 +146,7 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
     else:
         # A closed job waits only for half of the grace period, as the submitter may hold a slot and withhold a step.
         is_grace_half_over = job.time - job.closes_at >= job.ends_at - job.time
-        has_waited = all_finished or summary.is_cut or is_grace_half_over
+        has_waited = all_finished or summary.is_past_deadline or is_grace_half_over
         last = job.is_closed and has_waited and not runs_ahead
 
     outlook = Outlook(
@@ -172,7 +156,6 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
         num_intact=len(intact),
         num_staffed=0 if job.is_closed else len(list_staffed_replicas(spec, roster)),
         starts_training=plan.checkpoint is None,
-        closes_samples=job.time >= job.payroll.next_closing_at,
     )
     if not last and not is_due(spec, summary, outlook):
         return None
@@ -183,5 +166,4 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSumma
         faulty=frozenset(worker for worker, drop in dropped.items() if drop.cause in _FAULTS),
         last=last,
         failure=summary.failure,
-        has_timeouts=any(drop.cause not in _REFUSALS for drop in dropped.values()),
     )

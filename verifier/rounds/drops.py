@@ -1,15 +1,14 @@
 """The decision to drop a worker. Start at `DropCheck.find_drops`.
 
-A worker is dropped for a refused step, for adding too little to a swarm (`protocol.laggards`), or for being overdue.
-A silent worker is dropped in five stages:
+A worker is dropped for a refused step, for adding too little to a swarm (`protocol.laggards`), for staying although it
+was asked to leave, or for being overdue. A silent worker is dropped in four stages:
 
 1. A worker that has all its inputs and has not sent its output is *awaited* (`find_wait`).
 2. The loop adds each second of waiting to the worker's clock. After the `Deadline`, the worker is *overdue*.
 3. The verifier checks for other causes of the delay: the coordinator (`check_storage`), or the job itself or another
    stage (`check_overdue_step`).
-4. `find_drops` names the worker, and the verifier votes for a record with that drop.
-5. Once enough verifiers have signed that record, the contract frees the slot. A worker that has no pay yet also
-   loses its deposit.
+4. `find_drops` names the worker for the next record, with which the contract frees the slot. A worker that has no pay
+   yet also loses its deposit.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class DropCheck:
     def find_drops(self) -> dict[LeaseId, Reason]:
         """Return the workers to drop, each with the reason."""
         snapshot = self._state.snapshot
-        drops = self._find_laggard_drops()
+        drops = self._find_unwanted_drops()
 
         # A swarm's newcomer must post its qualifying step in time.
         for wait in self._list_newcomer_waits():
@@ -74,7 +73,19 @@ class DropCheck:
 
         for worker in self._state.newcomers.list_refused(snapshot):
             drops[worker] = Reason(cause=Cause.QUALIFYING_STEP)
-        return drops | self._state.auditor.find_drops(snapshot)  # A false update in an earlier record.
+        return drops | self.find_caught()
+
+    def find_caught(self) -> dict[LeaseId, Reason]:
+        """Return the workers whose update in an earlier record has failed its replay, or that the court has slashed."""
+        state = self._state
+        findings = state.findings
+        # A slashed worker has nothing left to lose, so its last update must not be merged.
+        slashed = [worker for worker, lease in state.snapshot.leases.items() if lease.slashed and not lease.dropped]
+        caught = {}
+        for worker in (*slashed, *state.auditor.findings):
+            details = findings[worker].reason if worker in findings else "the court has slashed it"
+            caught[worker] = Reason(cause=Cause.FAULT, details=details)
+        return caught
 
     def find_wait(self, tracker: ReplicaTracker) -> Wait | None:
         """Return the wait for the worker that holds up a replica, or None if the replica owes nothing more."""
@@ -99,10 +110,8 @@ class DropCheck:
         is_finishing = job.is_closed and self._context.session.spec.round_kind.finishes_round_after_close
         if is_finishing and worker in job.holders:
             return wait
-        # A member has left in mid-round. Waiting is useful only while the verifiers can agree to blame that member.
-        if droppable and not self._clocks.is_long_past(deadline):
-            return wait
-        return None
+        # A member has left in mid-round. Waiting is useful only if that member can be blamed.
+        return wait if droppable else None
 
     def list_waits(self) -> list[Wait]:
         """Return the waits for all replicas and newcomers."""
@@ -141,8 +150,8 @@ class DropCheck:
             return StepStatus.INCOMPLETE
         return tracker.try_awaited_step()
 
-    def _find_laggard_drops(self) -> dict[LeaseId, Reason]:
-        """Return the laggards to drop. An unpaid laggard first gets time to leave, as a drop would burn its deposit."""
+    def _find_unwanted_drops(self) -> dict[LeaseId, Reason]:
+        """Return the drops of workers that were asked to leave. An unpaid worker gets time, to keep its deposit."""
         job = self._state.snapshot.job
         session = self._context.session
         rounds = session.spec.rounds
@@ -173,7 +182,8 @@ class DropCheck:
     def _list_newcomer_waits(self) -> list[Wait]:
         if self._state.shards.missing:  # No qualifying step is checked meanwhile.
             return []
-        newcomers = self._state.newcomers.list_awaited(self._state.snapshot)
+        awaited = self._state.newcomers.list_awaited(self._state.snapshot)
+        newcomers = [worker for worker in awaited if worker not in self._state.auditor.turned_away]
         return [Wait(worker=worker, deadline=self._find_deadline(worker, None, has_left=False)) for worker in newcomers]
 
     def _find_deadline(self, worker: LeaseId, message: Hashable, *, has_left: bool) -> Deadline:
@@ -185,7 +195,7 @@ def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[Lea
     """Return the members of a replica that can be dropped for keeping the replica waiting.
 
     A worker that leaves must still finish the round. If several members have left, only the first to leave is blamed.
-    Nobody is blamed unless this verifier saw every departed member in its slot during the round.
+    Nobody is blamed unless the verifier saw every departed member in its slot during the round.
 
     Args:
         witnessed: The workers that the verifier has seen in their slots in this round, and watched since.

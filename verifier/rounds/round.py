@@ -3,7 +3,7 @@
 A subclass implements the abstract methods of `Round`, and overrides no other method.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
-identifies the round. An `AllClearMessage` says that a verifier's audits are over (see `verifier.audits.peers`).
+identifies the round.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Final, Generic, TypeVar
 from torch import Tensor
 
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
-from sentinel_market.protocol.messages import Reason, VoteMessage
-from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, build_record
+from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
+from sentinel_market.protocol.messages import MAX_FINDINGS, Reason, RoundMessage
+from sentinel_market.protocol.rounds import ReplicaPlan, build_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.ema_log import summarize_round
@@ -29,26 +29,25 @@ from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
 from verifier.rounds.decision import RoundEnd, RoundSummary
 from verifier.rounds.drops import DropCheck
 from verifier.rounds.state import VerifierState
-from verifier.rounds.votes import sign_record
 from verifier.steps.tracker import ReplicaTracker, StepStatus
 
 log = logging.getLogger(__name__)
 
 MAX_PROCESS_FAILURES: Final = 3
-"""When the job's process has failed this often in one round, the verifier votes to end the job."""
+"""When the job's process has failed this often in one round, the verifier ends the job."""
 
 TrackerT = TypeVar("TrackerT", bound=ReplicaTracker)
 
 
 class Round(ABC, Generic[TrackerT]):
-    """This verifier's progress in one round.
+    """The verifier's progress in one round.
 
     Attributes:
         start: The job on the chain when the round began.
         weights: The trained weights with which the round began, by stage.
         trackers: The accepted steps of each replica of the plan.
-        due: The records that could end the round now.
-        held_back: The due records, while this verifier's vote waits for the all-clears of other verifiers.
+        due: The end of the round, if a record is due.
+        record: The record whose message is published, and which the loop then sends.
         process_failures: The errors with which the job's process has failed in this round.
     """
 
@@ -58,16 +57,15 @@ class Round(ABC, Generic[TrackerT]):
         self._session = state.context.session
         self._clock = self._session.participant.clock
         self._began_at = self._clock.now()
-        self._always_audited = set(state.reporter.accused)
+        self._always_audited = set(state.reporter.findings)
         self._shard_failure: Reason | None = None
-        self._voted_for: list[RoundEnd] = []
-        self._manifests: dict[tuple[ReplicaResult, ...], bytes] = {}  # The checkpoint after each set of paid steps.
+        self._was_closed = False  # Whether the job was closed when `record` was decided.
         self.start = state.snapshot
         self.weights = weights
         self.trackers = [self._make_tracker(replica) for replica in self.start.plan.replicas]
         self.drops = DropCheck(state, self.trackers)
-        self.due: list[RoundEnd] = []
-        self.held_back: list[RoundEnd] = []
+        self.due: RoundEnd | None = None
+        self.record: RoundRecord | None = None
         self.process_failures: list[ProcessFailedError] = []
 
     @abstractmethod
@@ -75,8 +73,8 @@ class Round(ABC, Generic[TrackerT]):
         """Do the work that is possible now. Return True to be called again at once, or False to wait for news."""
 
     @abstractmethod
-    def _find_due_ends(self) -> list[RoundEnd]:
-        """Return the records that could end the round now, the preferred one first."""
+    def _find_due_end(self) -> RoundEnd | None:
+        """Return the end of the round, or None if the round should continue."""
 
     @abstractmethod
     def _make_tracker(self, replica: ReplicaPlan) -> TrackerT:
@@ -86,6 +84,15 @@ class Round(ABC, Generic[TrackerT]):
     def can_compute(self) -> bool:
         """Whether the job's process is still worth starting again."""
         return len(self.process_failures) < MAX_PROCESS_FAILURES
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the round only waits for its record. If the job closes meanwhile, its last record must replace that.
+
+        Only a last record is exempt from the coordinator's usual quota, and a closed job's pay cannot wait for room.
+        """
+        is_outdated = self._state.snapshot.job.is_closed and not self._was_closed
+        return self.record is not None and not is_outdated
 
     def read_shards(self) -> None:
         """Read the data of all awaited steps, or note why that fails. Raises MissingShardError in a starved job."""
@@ -114,24 +121,16 @@ class Round(ABC, Generic[TrackerT]):
 
     def _begin_checks(self) -> bool:
         """Return whether the steps that have arrived should be checked now. If so, first check the storage."""
-        if self._state.snapshot.job.has_ended or not self.can_compute or self._may_defer_steps():
+        if self._state.snapshot.job.has_ended or not self.can_compute:
             return False
         self.drops.check_storage()
         return True
 
-    def _may_defer_steps(self) -> bool:
-        """Return whether new steps can wait for the next round. Each would need another last audit and all-clear."""
-        if not self.held_back or self._state.peers.is_ahead(self._state.snapshot):
-            return False
-        if any(self._find_accusations(tracker) for tracker in self.trackers):
-            return False
-        return self.held_back == self._find_due_ends()
-
-    def _check_replica(self, index: int, *, is_cut: bool = False) -> bool:
+    def _check_replica(self, index: int, *, is_past_deadline: bool = False) -> bool:
         """Check the next step of `trackers[index]`, and act on the result. Return whether anything has changed.
 
         Args:
-            is_cut: Whether a swarm's deadline for updates is over, so that an incomplete step is about to be late.
+            is_past_deadline: Whether a swarm waits for no more updates, so that an incomplete step is about to be late.
         """
         tracker = self.trackers[index]
         if self._lacks_audits(tracker):
@@ -141,11 +140,8 @@ class Round(ABC, Generic[TrackerT]):
         if not tracker.is_open:
             return False
 
-        accused = {worker for worker, cursor in self._find_accusations(tracker) if cursor == tracker.cursor}
-        status = tracker.check_next_step(self._always_audited | accused)
-        if status is StepStatus.INCOMPLETE and accused:  # Another verifier has refused it, so it may never complete.
-            status = tracker.audit_awaited_inputs()
-        elif status is StepStatus.INCOMPLETE and is_cut:  # A malformed message may be what holds the worker up.
+        status = tracker.check_next_step(self._always_audited)
+        if status is StepStatus.INCOMPLETE and is_past_deadline:  # A malformed message may be what holds the worker up.
             status = tracker.decode_incomplete_step()
         if status is StepStatus.INCOMPLETE:
             status = self.drops.check_overdue_step(tracker)
@@ -153,53 +149,39 @@ class Round(ABC, Generic[TrackerT]):
         members = tracker.members
         if status is StepStatus.ACCEPTED:
             self._state.clocks.excuse(members, self._session.spec.update_seconds)
-            # Called for its side effect: peers that have wrongly accused this step are ignored from now on.
-            self._find_accusations(tracker)
         elif status is StepStatus.REFUSED:
-            self._publish_fault(tracker)
+            self._accuse(tracker)
         elif status is StepStatus.FAILED:
             self._always_audited.update(members)  # An earlier false step may have caused the failure.
         return status is not StepStatus.INCOMPLETE
-
-    def _find_accusations(self, tracker: TrackerT) -> set[tuple[LeaseId, int]]:
-        return self._state.peers.find_accusations(self._state.snapshot, tracker)
 
     def _lacks_audits(self, tracker: TrackerT) -> bool:
         """Return whether a step was accepted without an audit that has become necessary since."""
         if self._session.spec.audits_only_after_records:
             return False
-        accusations = self._find_accusations(tracker)
-        if tracker.fault is not None:
-            # Steps after the fault cannot be replayed. Auditing all steps of all accused workers leads every verifier
-            # to the same, earliest fault.
-            self._always_audited |= self._state.reporter.accused | {worker for worker, _ in accusations}
-        if accusations & tracker.unaudited:
-            return True
         return any(worker in self._always_audited for worker, _ in tracker.unaudited)
 
-    def _publish_fault(self, tracker: TrackerT) -> None:
-        fault, reporter = tracker.fault, self._state.reporter
+    def _accuse(self, tracker: TrackerT) -> None:
+        fault = tracker.fault
         assert fault is not None
-        reporter.publish(tracker.leases[fault.stage], tracker.replica_plan, fault)
+        self._state.reporter.accuse(tracker.leases[fault.stage], tracker.replica, fault)
+        self._always_audited.add(tracker.members[fault.stage])  # Its earlier steps may be false too.
         if fault.trigger is Trigger.QUALIFYING_STEP:
             log.warning("%s", self._context.process.describe_mismatch())
         self._state.clocks.excuse(tracker.members)  # The other stages may have waited for the faulty stage.
 
     # Decide whether the round can end.
 
-    @property
-    def _may_vote(self) -> bool:
-        return not self._state.snapshot.job.has_ended and not self._state.checkpoints.is_awaited
-
-    def _find_unsigned_ends(self) -> list[RoundEnd]:
-        """Update `due`, and return the due records for which this verifier has not voted yet."""
-        self.due = self._find_due_ends() if self._may_vote else []
-        return [end for end in self.due if end not in self._voted_for]
+    def _update_due(self) -> RoundEnd | None:
+        """Set `due`, and return it. No record is due after the job's end, or while a checkpoint must be uploaded."""
+        may_record = not self._state.snapshot.job.has_ended and not self._state.checkpoints.is_awaited
+        self.due = self._find_due_end() if may_record else None
+        return self.due
 
     def _summarize(self, *, pays: bool = True) -> RoundSummary:
         """Return what the decision needs to know about the round. With `pays=False`, no step counts."""
         snapshot = self._state.snapshot
-        caught = self._state.auditor.find_drops(snapshot).keys()  # The workers whose earlier update was false.
+        caught = self.drops.find_caught().keys()
         results = []
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)  # The workers from which steps can still come.
@@ -207,10 +189,7 @@ class Round(ABC, Generic[TrackerT]):
             result = tracker.result()
             is_paid = pays and caught.isdisjoint(tracker.members) and self._is_payable(tracker)
             results.append(result if is_paid else replace(result, steps=0))
-            # Some verifiers accept a step before they find its fault. So the times of a faulty replica are ignored, or
-            # the verifiers would build different rosters.
-            if tracker.fault is None:
-                compute_ms |= tracker.compute_ms
+            compute_ms |= tracker.compute_ms
             if self.drops.find_wait(tracker) is not None:
                 expected.update(result.plan.members)
             elif tracker.is_open or tracker.reports_nan:
@@ -220,7 +199,7 @@ class Round(ABC, Generic[TrackerT]):
         return RoundSummary(
             results=results,
             drops=self.drops.find_drops(),
-            eligible=self._state.newcomers.list_eligible(snapshot),
+            eligible=self._state.newcomers.list_eligible(snapshot) - self._state.auditor.turned_away,
             expected=expected,
             compute_ms=compute_ms,
             failure=self._find_failure(),
@@ -244,36 +223,30 @@ class Round(ABC, Generic[TrackerT]):
             if tracker.failure is not None:
                 return tracker.failure
         if not self.can_compute:
-            return Reason.from_error(f"a verifier cannot replay its steps: {self.process_failures[-1]}")
+            return Reason.from_error(f"the verifier cannot replay its steps: {self.process_failures[-1]}")
         return self._shard_failure or self._state.newcomers.failure
 
-    # Vote.
-
-    def _exchange_all_clears(self, ends: Sequence[RoundEnd]) -> bool:
-        """Tell the other verifiers that the audits have passed here. Return whether the vote can go ahead."""
-        state = self._state
-        watched = self._clock.now() - state.clocks.outage_at
-        state.peers.exchange_all_clears(state.snapshot, ends[0].results if ends else (), watched=watched)
-        self.held_back = self.due if state.peers.awaited else []
-        return not self.held_back
+    # Publish the decision.
 
     def _list_paid(self, end: RoundEnd) -> list[TrackerT]:
         pairs = zip(self.trackers, end.results, strict=True)
         return [tracker for tracker, result in pairs if result.steps]
 
-    def _vote(self, end: RoundEnd, *, flagged: tuple[int, ...] = (), left_out: tuple[int, ...] = ()) -> None:
-        """Sign and publish a record. If it pays any steps, its checkpoint must be in `_manifests`.
+    def _publish(
+        self, end: RoundEnd, manifest: bytes, *, flagged: tuple[int, ...] = (), left_out: tuple[int, ...] = ()
+    ) -> None:
+        """Set `record`, and publish the round's message with the record's checkpoint.
 
         Args:
+            manifest: The manifest of the checkpoint after the paid steps.
             flagged: The paid replicas of a swarm that the EMA check has flagged.
-            left_out: See `VoteMessage.left_out`.
+            left_out: See `RoundMessage.left_out`.
         """
         session = self._session
         checkpoints = self._state.checkpoints
         plan = self.start.plan
         paid = self._list_paid(end)
-        manifest = self._manifests[end.results] if paid else checkpoints.newest
-        # A job that ends before its first roster has no checkpoint, as in the vote of an `IdleJobVoter`.
+        # A job that ends before its first roster has no checkpoint, as in `send_empty_record`.
         checkpoint = NO_CHECKPOINT if end.last and plan.checkpoint is None else digest_blob(manifest)
         record = build_record(
             plan,
@@ -284,21 +257,24 @@ class Round(ABC, Generic[TrackerT]):
             faulty=end.faulty,
             last=end.last,
         )
-        vote = VoteMessage(
+        findings = self._state.findings
+        message = RoundMessage(
             job=record.job,
             record=record,
-            signature=sign_record(session.participant, record),
             flagged=flagged,
             left_out=left_out,
             drops=tuple(end.dropped[worker] for worker in record.dropped),
+            findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,
             ema=summarize_round(tracker.ema_log for tracker in paid),
         )
 
-        # Only the last checkpoint's tensors go with the vote, because the others can be rebuilt from the updates.
+        # Only the last checkpoint's tensors go with the message, because the others can be rebuilt from the updates.
         # The pay of a closed job cannot wait for an upload, so its last checkpoint follows the record.
-        is_result = end.last and not session.snapshot.job.is_closed
+        is_closed = self._state.snapshot.job.is_closed
+        is_result = end.last and not is_closed
         merged = checkpoints.read_updates(manifest) if paid else ()
         state = checkpoints.read_blobs(digest_blob(manifest)) if is_result else [manifest]
-        session.publish(vote, label=plan.parent, blobs=itertools.chain(merged, state))
-        self._voted_for.append(end)
+        session.publish(message, label=plan.parent, blobs=itertools.chain(merged, state))
+        self.record = record
+        self._was_closed = is_closed

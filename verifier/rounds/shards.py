@@ -26,7 +26,7 @@ SHARD_WAIT_SECONDS: Final = 600
 
 
 class ShardCheck:
-    """The shards that one verifier has read in a round, or waits for.
+    """The shards that the verifier has read in a round, or waits for.
 
     Attributes:
         missing: The digest of the awaited shard, or None.
@@ -47,7 +47,7 @@ class ShardCheck:
         """Forget which shards were read, because their copies on the disk are deleted."""
         self._checked.clear()
         self._complete.clear()
-        if self._clock.now() < self._deadline:  # The other verifiers have gone on, so the shard may not be needed.
+        if self._clock.now() < self._deadline:  # The new round may not need the shard.
             self.missing = None
 
     def check_missing(self, job: Job) -> None:
@@ -84,7 +84,7 @@ class ShardCheck:
         return None
 
     def find_lost(self, awaited: Iterable[range]) -> bool:
-        """Return whether the coordinator lacks a shard of these batches, although this verifier may have a copy."""
+        """Return whether the coordinator lacks a shard of these batches, although the verifier may have a copy."""
         lost = set()
         for batches in awaited:
             for digest in self._list_shards(batches):
@@ -111,8 +111,8 @@ class ShardCheck:
         assert self._context.corpus.read_shard is not None
         self._context.corpus.read_shard(digest)
         session = self._context.session
-        if session.spec.round_kind.holds_pay:
-            # The corpus may have had the shard in memory, but a sample needs it on the disk.
+        if session.spec.round_kind.has_pay_periods:
+            # The corpus may have had the shard in memory, but a later replay needs it on the disk.
             spooled = fetch_spooled(session, digest, max_bytes=session.spec.data.shard_bytes)
             if spooled is None:
                 raise MissingShardError(digest)

@@ -20,7 +20,7 @@ from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
-from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends
+from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_end
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
 from verifier.steps.checker import StageFault
@@ -42,24 +42,19 @@ class SoloRound(Round["SoloTracker"]):
             return True
 
         # 2. All steps that have arrived are checked. Decide whether a record is due, and whom it pays and drops.
-        ends = self._find_unsigned_ends()
-
-        # 3. Take in a step that has just arrived, and audit one more step at random. Either can change the record.
-        if ends:
-            self._session.feed.poll()
-            if self._check_steps() or not self._passes_last_audit():
-                return True
-
-        # 4. Send the all-clear, and wait for the all-clears of the peers, which audit other steps.
-        if not self._exchange_all_clears(ends):
+        end = self._update_due()
+        if end is None:
             return False
 
-        # 5. Save the state after the paid steps, and sign the record. The loop sends it once it has enough votes.
-        for end in ends:
-            paid = self._list_paid(end)
-            if paid and end.results not in self._manifests:
-                self._manifests[end.results] = self._state.checkpoints.save(paid[0].states)
-            self._vote(end)
+        # 3. Take in a step that has just arrived, and audit one more step at random. Either can change the record.
+        self._session.feed.poll()
+        if self._check_steps() or not self._passes_last_audit():
+            return True
+
+        # 4. Save the state after the paid steps, and publish the round's message. The loop then sends the record.
+        checkpoints = self._state.checkpoints
+        paid = self._list_paid(end)
+        self._publish(end, checkpoints.save(paid[0].states) if paid else checkpoints.newest)
         return False
 
     @staticmethod
@@ -74,9 +69,9 @@ class SoloRound(Round["SoloTracker"]):
         """Check the replica's next step, if it has arrived. Return whether anything has changed."""
         return self._begin_checks() and bool(self.trackers) and self._check_replica(0)
 
-    def _find_due_ends(self) -> list[RoundEnd]:
+    def _find_due_end(self) -> RoundEnd | None:
         snapshot = self._state.snapshot
-        return decide_round_ends(
+        return decide_round_end(
             self._session.spec, snapshot.plan, snapshot.job, summary=self._summarize(), is_due=self.is_due
         )
 
@@ -86,10 +81,9 @@ class SoloRound(Round["SoloTracker"]):
             return True
         for tracker in self.trackers:
             if tracker.run_last_audit() is StepStatus.REFUSED:
-                self._publish_fault(tracker)
+                self._accuse(tracker)
                 return False
-        # Another verifier's finding may have arrived during the audit.
-        return not any(map(self._lacks_audits, self.trackers))
+        return True
 
     def _make_tracker(self, replica: ReplicaPlan) -> SoloTracker:
         return SoloTracker(self._context, self.start, replica, start=self._checkpoint)
@@ -128,7 +122,7 @@ class SoloTracker(ReplicaTracker):
                 fault = self._audit_unproven(self._spare)
             if fault:
                 return self._refuse(fault)
-        # An all-clear or a vote tells the workers that this audit is over. So later steps get an audit of their own.
+        # The round's message tells the workers that this audit is over. So later steps get an audit of their own.
         self._num_candidates = 0
         self._candidate = None
         self._spare = None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import Finding
 from verifier.audits.auditor import Auditor
-from verifier.audits.peers import Peers
 from verifier.checkpoints.evaluation import ValidationEvaluator
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.weights import WeightsCheck
@@ -33,15 +34,17 @@ class VerifierState:
         self.evaluator = ValidationEvaluator(context, self.checkpoints)
         self.storage = StorageCheck(context, self.checkpoints)
         self.shards = ShardCheck(context)
-        self.peers = Peers(context)
         self.reporter = Reporter(session, context.qualifying_steps)
         self.newcomers = Newcomers(
             session, context.process, context.corpus, context.qualifying_steps, device=context.checker.device
         )
-        self.auditor = Auditor(
-            context, self.checkpoints, peers=self.peers, reporter=self.reporter, weights_check=self.weights_check
-        )
+        self.auditor = Auditor(context, self.checkpoints, reporter=self.reporter, weights_check=self.weights_check)
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant
         self.clocks = WorkerClocks(timeouts, participant.chain.network.contact_seconds, participant.clock)
+
+    @property
+    def findings(self) -> dict[LeaseId, Finding]:
+        """The refused step of each accused worker. Those that were found after a record also outlive a restart."""
+        return {**self.auditor.findings, **self.reporter.findings}

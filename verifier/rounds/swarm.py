@@ -1,8 +1,8 @@
 """The round of a swarm. Start at `SwarmRound.advance`.
 
-Each replica delivers one update for each stage, all from the same weights, and then waits. The verifiers merge the
-updates that precede the cut (see `verifier.steps.cuts`), and their record names the merged update for everybody to
-apply. The record only holds the pay, and the audits that release it run in `verifier.audits.auditor`.
+Each replica delivers one update for each stage, all from the same weights, and then waits. The verifier merges the
+updates that arrive before the deadline, and its record names the merged update for everybody to apply. The record only
+holds the pay, and the audits that release it run in `verifier.audits.auditor`.
 """
 
 from __future__ import annotations
@@ -29,18 +29,33 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
 from sentinel_market.utils.blobs import digest_blob
-from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends
+from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_end
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
 from verifier.steps.checker import StageFault
 from verifier.steps.collector import SignedStep
 from verifier.steps.context import JobContext
-from verifier.steps.cuts import find_cut, is_cut_due, make_cut
 from verifier.steps.inbox import Inbox
 from verifier.steps.tracker import ReplicaTracker, StepStatus
 
 _OPENING_RECORDS: Final = 2
 """The acceptance and the first roster have no work, and the start fee pays for them."""
+
+
+def is_past_deadline(*, num_delivered: int, num_replicas: int, seconds: float, stated_seconds: int) -> bool:
+    """Return whether a round that has lasted `seconds` should end with the updates that have arrived.
+
+    If most replicas have delivered, the rest get a tenth more than the stated time. If most are missing, the cause is
+    probably a shared link, so the round lasts twice the stated time. Short updates never end a round early, because
+    workers could then make the verifier pay for a record after each step.
+    """
+    if num_delivered == 0:
+        return False
+    if num_delivered == num_replicas:
+        return seconds >= stated_seconds
+    if 2 * num_delivered > num_replicas:
+        return seconds >= stated_seconds + stated_seconds / 10
+    return seconds >= 2 * stated_seconds
 
 
 class SwarmRound(Round["SwarmTracker"]):
@@ -49,10 +64,8 @@ class SwarmRound(Round["SwarmTracker"]):
     def __init__(self, state: VerifierState) -> None:
         self._weights_digests: dict[int, str] = {}
         super().__init__(state, [stage.extract_weights() for stage in state.checkpoints.load(state.snapshot)])
-        self._has_posted_cut = False
-        self._is_cut = False  # The feed has the cut, and all messages before the cut are checked.
+        self._is_past_deadline = False  # The deadline has passed, and all messages before it are checked.
         self._has_diverged = False  # The merge, or a trial step from the job's weights, has given NaN or Inf.
-        self._left_out: dict[tuple[ReplicaResult, ...], tuple[int, ...]] = {}  # The loss check's result by merge.
 
     def advance(self) -> bool:
         # 1. Check the newcomers' qualifying steps, and run the EMA check on each update. With local steps, a flagged
@@ -60,52 +73,38 @@ class SwarmRound(Round["SwarmTracker"]):
         if self._check_steps():
             return True
 
-        # 2. Decide whether a record is due, and whom it pays and drops. If not, it may be time for the cut.
-        ends = self._find_unsigned_ends()
-        if self._may_vote and not self.due:
-            self._cut_if_due()
+        # 2. Decide whether a record is due, and whom it pays and drops.
+        end = self._update_due()
+        if end is None or self._must_wait(end):
+            return False
 
         # 3. Take in an update that has just arrived, because it can change the record.
-        if ends:
-            self._session.feed.poll()
-            if self._check_steps():
-                return True
+        self._session.feed.poll()
+        if self._check_steps():
+            return True
 
-        # 4. Wait for the other verifiers' audits of this round, if any, and for the replays that have fallen behind.
-        if not self._session.spec.audits_only_after_records and not self._exchange_all_clears(ends):
-            return False
-        if self._waits_for_samples():
-            return False
+        # 4. Merge the paid updates, and take the optimizer step.
+        paid = self._list_paid(end)
+        try:
+            manifest, left_out = self._merge(paid) if paid else (self._state.checkpoints.newest, ())
+        except NonFiniteError:
+            self._has_diverged = True
+            return True
 
-        for end in ends:
-            if self._is_too_soon(end):
-                continue
-            # 5. Merge the paid updates, and take the optimizer step.
-            paid = self._list_paid(end)
-            if paid and end.results not in self._manifests:
-                try:
-                    self._manifests[end.results], self._left_out[end.results] = self._merge(paid)
-                except NonFiniteError:
-                    self._has_diverged = True
-                    return True
-            # 6. Sign the record, and upload the merged update. The loop sends the record once it has enough votes.
-            flagged = self._context.checker.flagged
-            self._vote(
-                end,
-                flagged=tuple(tracker.replica for tracker in paid if tracker.replica in flagged),
-                left_out=self._left_out.get(end.results, ()),
-            )
+        # 5. Publish the round's message with the merged update. The loop then sends the record.
+        flagged = tuple(tracker.replica for tracker in paid if tracker.replica in self._context.checker.flagged)
+        self._publish(end, manifest, flagged=flagged, left_out=left_out)
         return False
 
     @staticmethod
     def is_due(spec: JobSpec, summary: RoundSummary, outlook: Outlook) -> bool:
-        """Return whether the round is cut, or no more updates can come and a record would change something."""
-        if summary.is_cut:
+        """Return whether the deadline has passed, or no more updates can come and a record would change something."""
+        if summary.is_past_deadline:
             return True
         # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
         if not outlook.all_finished:
             return False
-        if outlook.steps > 0 or outlook.has_drops or outlook.closes_samples:
+        if outlook.steps > 0 or outlook.has_drops:
             return True
         # Synchronous steps start with all replicas, or when the missing ones have had time to join.
         awaits_all = outlook.starts_training and spec.round_kind.starts_with_all_replicas
@@ -120,21 +119,21 @@ class SwarmRound(Round["SwarmTracker"]):
         state = self._state
         newcomers = [] if self._shard_failure or state.shards.missing else state.newcomers.check(state.snapshot)
         state.clocks.excuse(newcomers)
-        has_cut = find_cut(self._session, state.snapshot) is not None
-        has_progressed = bool(newcomers) or has_cut != self._is_cut
+        is_over = self._has_deadline_passed()
+        has_progressed = bool(newcomers) or is_over != self._is_past_deadline
 
-        # No update is late until all messages before the cut are checked. Reset first, in case a check raises.
-        self._is_cut = False
+        # No update is late until all messages before the deadline are checked. Reset first, in case a check raises.
+        self._is_past_deadline = False
         for index, tracker in enumerate(self.trackers):
             if tracker.spec != self._find_spec(tracker.replica_plan):  # See `Newcomers.find_class`.
                 self.trackers[index] = self._make_tracker(tracker.replica_plan)
-        has_progressed |= self._check_updates(is_cut=has_cut)
+        has_progressed |= self._check_updates(is_past_deadline=is_over)
         has_progressed |= self._check_nan_reports()
-        self._is_cut = has_cut
+        self._is_past_deadline = is_over
         has_progressed |= self._check_weights()
         return has_progressed
 
-    def _check_updates(self, *, is_cut: bool) -> bool:
+    def _check_updates(self, *, is_past_deadline: bool) -> bool:
         """Check one replica after the other, while the next updates download. Return whether anything has changed."""
         has_progressed = False
         downloader = ThreadPoolExecutor(1, "inbox")
@@ -144,7 +143,7 @@ class SwarmRound(Round["SwarmTracker"]):
                     tracker.inbox.start_download(downloader)
             for index, tracker in enumerate(self.trackers):
                 try:
-                    has_changed = self._check_replica(index, is_cut=is_cut)
+                    has_changed = self._check_replica(index, is_past_deadline=is_past_deadline)
                 finally:
                     tracker.free_tensors()  # Only one replica's tensors are in memory at a time.
                 if has_changed:  # Checking all replicas can take minutes, in which the device should not idle.
@@ -154,7 +153,7 @@ class SwarmRound(Round["SwarmTracker"]):
             downloader.shutdown(cancel_futures=True)
         return has_progressed
 
-    def _find_due_ends(self) -> list[RoundEnd]:
+    def _find_due_end(self) -> RoundEnd | None:
         spec, snapshot = self._session.spec, self._state.snapshot
         summary = self._summarize(pays=not self._has_diverged)
         if self._state.shards.missing:
@@ -168,35 +167,39 @@ class SwarmRound(Round["SwarmTracker"]):
         late = set()
         for tracker in self.trackers:
             # The neighbours of a late stage count as fast, so the next roster puts them into another pipeline.
-            if self._is_cut and tracker.awaited_worker:
+            if self._is_past_deadline and tracker.awaited_worker:
                 late.add(tracker.awaited_worker)
                 compute_ms |= dict.fromkeys(tracker.members, 0)
         summary = replace(
             summary,
             compute_ms=compute_ms,
-            is_cut=self._is_cut,
+            is_past_deadline=self._is_past_deadline,
             late=late,
             paces=measure_paces(summary.results, self.start.recent_records),
             failure=self._find_swarm_failure() or summary.failure,
         )
-        return decide_round_ends(spec, snapshot.plan, snapshot.job, summary=summary, is_due=self.is_due)
+        return decide_round_end(spec, snapshot.plan, snapshot.job, summary=summary, is_due=self.is_due)
 
     def _find_swarm_failure(self) -> Reason | None:
         """Return a reason to end the job early that only a swarm can have, or None."""
         if self._has_diverged:
             return Reason(cause=Cause.DIVERGED)
-        return self._state.auditor.find_damage(self._state.snapshot)
+        return self._state.auditor.find_damage(self._state.snapshot.job)
 
-    def _is_too_soon(self, end: RoundEnd) -> bool:
-        """Return whether a record without work would follow another one within a round's time.
-
-        Nobody pays for the gas of such records, and any stranger can cause them with false qualifying steps.
-        """
-        if end.last or self._list_paid(end) or self.start.plan.parent_steps:
+    def _must_wait(self, end: RoundEnd) -> bool:
+        """Return whether a due record waits. The record of a closed job cannot wait, or nobody would be paid."""
+        if self._state.snapshot.job.is_closed:
             return False
-        if self.start.job.rounds <= _OPENING_RECORDS:
-            return False
-        return self._clock.now() - self._recorded_at < self._session.spec.rounds.seconds
+        if self.can_compute and self._state.auditor.is_deciding_damage:
+            return True
+        if self._list_paid(end):
+            # False updates take no time. They must not use up a pool's steps before a replay can find them.
+            takes_its_time = self._context.is_pool and end.failure is None
+        else:
+            # Nobody pays for the gas of a record without work, and any stranger can cause one after the other.
+            takes_its_time = not end.last and not self.start.plan.parent_steps
+            takes_its_time &= self.start.job.rounds > _OPENING_RECORDS
+        return takes_its_time and self._clock.now() - self._recorded_at < self._session.spec.rounds.seconds
 
     @cached_property
     def _recorded_at(self) -> float:
@@ -204,11 +207,6 @@ class SwarmRound(Round["SwarmTracker"]):
         job = self.start.job
         age = job.time - self._session.participant.chain.market.list_record_times(job)[-1]
         return self._began_at - age
-
-    def _waits_for_samples(self) -> bool:
-        """Return whether a replay holds up the vote. A closed job's last record cannot wait, or nobody is paid."""
-        snapshot = self._state.snapshot
-        return self.can_compute and not snapshot.job.is_closed and self._state.auditor.is_behind(snapshot)
 
     def _check_nan_reports(self) -> bool:
         """If no replica delivers, compute the local steps of the first that reports NaN or Inf.
@@ -219,24 +217,20 @@ class SwarmRound(Round["SwarmTracker"]):
             Whether local steps were computed.
         """
         reports = [tracker for tracker in self.trackers if tracker.reports_nan]
-        # Only the first report is tested, and only while no update has arrived. A later message can supersede a report
-        # that was tested here. Peers that saw that message in time never tested it, so forget the verdict to agree.
-        superseded = reports if self._accepted else reports[1:]
-        for tracker in superseded:
-            tracker.fault = tracker.failure = None
+        # Only the first report is tested, and only while no update has arrived. An update shows that the job works.
         if self._accepted or not reports or any(map(self.drops.find_wait, self.trackers)):
             return False
         first = reports[0]
         if first.fault or first.failure:
             return False
         if first.check_reported_failure(stage=0) is StepStatus.REFUSED:
-            self._publish_fault(first)
+            self._accuse(first)
         return True
 
     def _check_weights(self) -> bool:
         """After a replay has given NaN or Inf, end the job if a step from the newest weights diverges too.
 
-        The replay alone must not end the job, because the evidence of another verifier can hold any weights.
+        The replay alone must not end the job, because it may have begun from the weights of a much earlier round.
 
         Returns:
             Whether a step was computed.
@@ -252,19 +246,14 @@ class SwarmRound(Round["SwarmTracker"]):
             self._has_diverged = True
         return True
 
-    def _cut_if_due(self) -> None:
-        """Post this verifier's cut if it is due. An outage restarts the timer, as it may have delayed workers too."""
-        session, snapshot = self._session, self._state.snapshot
-        watched = self._clock.now() - max(self._began_at, self._state.clocks.outage_at)
-        is_due = is_cut_due(
+    def _has_deadline_passed(self) -> bool:
+        """Return `is_past_deadline` for this round. An outage restarts the timer, as it may have delayed workers."""
+        return is_past_deadline(
             num_delivered=len(self._accepted),
             num_replicas=len(self.trackers),
-            seconds=watched,
-            stated_seconds=session.spec.rounds.seconds,
+            seconds=self._clock.now() - max(self._began_at, self._state.clocks.outage_at),
+            stated_seconds=self._session.spec.rounds.seconds,
         )
-        if is_due and not self._has_posted_cut:
-            session.publish(make_cut(session, snapshot), label=snapshot.plan.parent)
-            self._has_posted_cut = True
 
     def _merge(self, paid: Sequence[SwarmTracker]) -> tuple[bytes, tuple[int, ...]]:
         """Merge these replicas' updates and take the optimizer step.
@@ -281,7 +270,7 @@ class SwarmRound(Round["SwarmTracker"]):
         config = training_config(self._session.spec)
         position = snapshot.plan.recorded_steps
         steps = range(position, position + sum(tracker.steps for tracker in paid))
-        # A synchronous swarm needs this count only for its samples, but by then the first weights may be deleted.
+        # A synchronous swarm needs this count only for its replays, but by then the first weights may be deleted.
         start_rows = self._state.weights_check.count_start_rows() if self.can_compute else 0
         # Only the loss check of local steps needs the device, for which a running replay is set aside.
         device = self._context.checker.device if config.has_local_steps else nullcontext()
@@ -336,7 +325,7 @@ class SwarmTracker(ReplicaTracker):
     """A replica of a swarm. It has no state of its own, and no last audit.
 
     Attributes:
-        inbox: The replica's messages before the cut.
+        inbox: The replica's messages.
         contributions: For each stage, the accepted update as an input of the merge.
     """
 
@@ -383,10 +372,9 @@ class SwarmTracker(ReplicaTracker):
         for update in step.updates:
             contribution = Contribution.for_batch(update.claim.batch, update.claim.update.gradient, self._config)
             # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
-            # The update is memory-mapped and validated once. The own-rows cosine then reads only one of its layers.
+            # The update is memory-mapped and validated once.
             load = cache(partial(self.inbox.read_update, update.stage))
             self.contributions.append(replace(contribution, load=load, read_row=read_row))
-            self._context.checker.contributions[update.signed.digest] = self.contributions[-1]
         return None
 
     def _run_step(self) -> None:

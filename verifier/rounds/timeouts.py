@@ -1,7 +1,7 @@
 """The clocks and deadlines of awaited workers. `verifier.rounds.drops` decides whether a late worker is dropped.
 
 An overdue worker loses its slot, and its deposit if it has no pay yet. So time counts only while the verifier is
-*watching*: the verifier is connected, and enough verifiers are working to sign a record.
+*watching*: the verifier is connected, and able to make a record.
 
 The *contact period* (`contact_seconds`) is how long the network lets an awaited worker go without a sign of life.
 """
@@ -12,18 +12,13 @@ import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from typing import Final
 
 from sentinel_market.node.clock import Clock
-from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 from sentinel_market.protocol.waits import find_worker_status
-
-_PERIODS_TO_AGREE: Final = 2
-"""The verifiers have this many contact periods to agree on blaming a worker that has left."""
 
 
 @dataclass(frozen=True)
@@ -71,11 +66,11 @@ def find_deadline(
 
 
 class WorkerClocks:
-    """The accumulated delay of each worker of a job, as this verifier has measured it.
+    """The accumulated delay of each worker of a job, as the verifier has measured it.
 
     Attributes:
         witnessed: The workers that the verifier has seen in their slots in this round, with no outage since.
-        asked_at: For each of a swarm's laggards, the block time at which the verifier first found it to be a laggard.
+        asked_at: For each worker that is asked to leave, the block time since which it could know that.
         outage_at: The last time at which the verifier was observed not to be watching.
     """
 
@@ -90,10 +85,13 @@ class WorkerClocks:
         self._waited: dict[LeaseId, tuple[Hashable, float]] = {}
         self._observed_at = clock.wall_time()
 
-    def begin_round(self, snapshot: JobSnapshot) -> None:
-        """Forget the witnessed workers, and start the clock of each new laggard."""
+    def begin_round(self) -> None:
+        """Forget the witnessed workers."""
         self.witnessed.clear()
-        self.asked_at = {worker: self.asked_at.get(worker, snapshot.job.time) for worker in snapshot.laggards}
+
+    def ask_to_leave(self, workers: Iterable[LeaseId], job: Job) -> None:
+        """Name all workers that are asked to leave now, and start the clock of each new one."""
+        self.asked_at = {worker: self.asked_at.get(worker, job.time) for worker in workers}
 
     def observe(self, job: Job, *, is_watching: bool) -> None:
         """Record the current holders as witnessed. After a time without watching, workers get a new contact period."""
@@ -102,6 +100,7 @@ class WorkerClocks:
         if not is_watching or now - self._observed_at > 2 * self._contact_seconds:
             self.witnessed.clear()
             self._waited.clear()
+            self.asked_at.clear()
         if is_watching:
             self.witnessed.update(job.holders)
         else:
@@ -134,7 +133,3 @@ class WorkerClocks:
             has_left=has_left,
             contact_seconds=self._contact_seconds,
         )
-
-    def is_long_past(self, deadline: Deadline) -> bool:
-        """Return whether a deadline passed so long ago that the other verifiers evidently reject the drop."""
-        return deadline.seconds_left < -_PERIODS_TO_AGREE * self._contact_seconds

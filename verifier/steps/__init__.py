@@ -5,10 +5,9 @@
 | `tracker` | follows one replica through a round, and accepts or refuses each step |
 | `collector` | collects and decodes the messages of a step |
 | `inbox` | keeps a swarm's messages on the disk |
-| `cuts` | finds the message in the feed after which a swarm's updates are late |
 | `checker` | runs the EMA check, and audits the step if there is a trigger |
 | `qualifying` | audits a new worker's first step |
 | `proofs` | publishes the proof of each audit |
-| `device` | lets two threads take turns on the device |
+| `device` | has the devices for replays, and lets two threads take turns on a device |
 | `context` | bundles a job's connections, data and model |
 """

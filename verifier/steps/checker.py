@@ -1,7 +1,7 @@
 """Run the EMA check on each step, audit the step if there is a trigger, and find the faulty stage.
 
-A replica's tracker calls `StepChecker.check_step` for each complete step. Before a vote, `audit_step` audits one more
-random step of a single replica. A swarm's samples are replayed after the record, in `verifier.audits.auditor`.
+A replica's tracker calls `StepChecker.check_step` for each complete step. Before a record, `audit_step` audits one more
+random step of a single replica. A swarm's pay periods are replayed later, in `verifier.audits.auditor`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback
 from sentinel_market.protocol.causes import Cause, Trigger
@@ -41,7 +40,7 @@ from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInpu
 from sentinel_market.verification.proofs import derive_audit_key
 from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
 from verifier.steps.collector import SignedStep, SignedStepClaim
-from verifier.steps.device import DeviceLock
+from verifier.steps.device import ReplayDevice
 from verifier.steps.proofs import ProofStore
 from verifier.steps.qualifying import QualifyingSteps
 
@@ -66,7 +65,7 @@ class StageFault:
 
     Attributes:
         cursor: The step that is refused.
-        reason: The defect, as a phrase for logs and votes.
+        reason: The defect, as a phrase for logs and findings.
         trigger: The trigger of the check.
         details: The EMA check's figures, or the broken rule.
         audit: The failed audit, or None if the step is refused without an audit.
@@ -87,7 +86,7 @@ class StageFault:
 
 
 class StepChecker:
-    """The state of one verifier's checks in one job: the EMA check's baselines, and the secret for the draws.
+    """The state of the verifier's checks in one job: the EMA check's baselines, and the secret for the draws.
 
     Args:
         stages_by_class: See `JobProcess`.
@@ -97,9 +96,9 @@ class StepChecker:
         proven: The workers with an update that is proven in this round, before the round's record.
         flagged: The replicas with a step that the EMA check has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
-        contributions: This round's accepted updates in a swarm, by their digests, for the own-rows cosine.
         suspects_divergence: Whether a replay has given NaN or Inf, so that a swarm must test its newest weights.
-        device: Every computation on the stages holds this lock.
+        main_device: The stages on which the verifier checks, merges and evaluates.
+        device: The lock of `main_device`, which every computation on its stages holds.
     """
 
     def __init__(
@@ -115,13 +114,12 @@ class StepChecker:
         self.proven: set[LeaseId] = set()
         self.flagged: set[int] = set()
         self.unaudited_flags: dict[str, EmaResult] = {}
-        self.contributions: dict[str, Contribution] = {}
         self.suspects_divergence = False
-        self.device = DeviceLock()
+        self.main_device = ReplayDevice(stages_by_class)
+        self.device = self.main_device.lock
         # Each audit that has begun and not passed leaves an empty file here, so a restart repeats the audit.
         self._folder = folder
         self._spec = spec
-        self._stages_by_class = stages_by_class
         self._stages = stages_by_class[spec.compute_class.id]
         self._qualifying_steps = qualifying_steps
         self._config = training_config(spec)
@@ -141,12 +139,11 @@ class StepChecker:
 
     def begin_round(self, num_replicas: int) -> None:
         """Forget the results of the previous round, and begin a round in which this many replicas work."""
-        if self._config.replicas > 1:  # One device audits all replicas, so false alarms are limited per round.
+        if self._config.replicas > 1:  # One verifier audits all replicas, so false alarms are limited per round.
             self._target_rate = FALSE_ALARMS_PER_ROUND / max(1, num_replicas)
         self.proven.clear()
         self.flagged.clear()
         self.unaudited_flags.clear()
-        self.contributions.clear()
         self._learned.clear()
         self._results.clear()
 
@@ -222,7 +219,9 @@ class StepChecker:
             self._baselines, ema_result.observations, target_rate=self._target_rate, num_replicas=self._config.replicas
         )
 
-    def replay(self, claim: SignedStepClaim, *, after_local_step: StepCallback = lambda _: None) -> AuditResult:
+    def replay(
+        self, claim: SignedStepClaim, device: ReplayDevice, *, after_local_step: StepCallback = lambda _: None
+    ) -> AuditResult:
         """Audit a claim and the address of its audit key. A failed audit is repeated once. Any thread may call this.
 
         An update that passes gets a proof. The proof has no signature if the update has no audit key.
@@ -230,10 +229,10 @@ class StepChecker:
         Raises:
             ProcessFailedError: The step is not deterministic here, so no worker could have matched the replay.
         """
-        model = self._stages_by_class[claim.class_id][claim.stage]
+        model = device.stages_by_class[claim.class_id][claim.stage]
         config = training_config(self._spec.in_class(claim.class_id))
         audit = partial(audit_claim, model, claim.claim, config, after_local_step=after_local_step)
-        with self.device:
+        with device.lock:
             first = audit()
             result = _check_audit_key(claim.signed.message, first)
             if not result.passed and audit() != first:
@@ -266,8 +265,8 @@ class StepChecker:
         return {cursor: entry for cursor, entry in self._ema_logs[replica].items() if cursor in cursors}
 
     def is_drawn(self, message: StepMessage) -> bool:
-        """Return whether the secret draw selects a worker's step. A swarm's sample is drawn after the record."""
-        if self._spec.round_kind.holds_pay:
+        """Return whether the secret draw selects a worker's step. A swarm's updates are drawn after the record."""
+        if self._spec.round_kind.has_pay_periods:
             return self._spec.audits_every_step
         return is_drawn(
             self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=audit_rate(self._spec)
@@ -302,7 +301,7 @@ class StepChecker:
         if failed is None:
             return None
         # A wrong audit key is no violation. So a false claim of the step is blamed before any wrong key.
-        # If only keys are wrong, all verifiers blame the first wrong key, whichever stage each has drawn.
+        # If only keys are wrong, the first wrong key is blamed, whichever stage was drawn.
         suspects = (claim for claim in (*step.tensors, *step.updates) if not self._audit(claim).has_wrong_key)
         faulty = self._find_first_false(suspects) or self._find_first_false(step.updates) or failed
         # The faulty stage has no trigger if only the audit of another stage has revealed the fault.
@@ -318,7 +317,7 @@ class StepChecker:
         digest = claim.signed.digest
         if digest not in self._results:
             write_atomically(self._folder / digest, b"")
-            result = self.replay(claim)
+            result = self.replay(claim, self.main_device)
             if result.passed:
                 (self._folder / digest).unlink()
             if result.key:

@@ -11,6 +11,7 @@ from sentinel_market.node.job_process import JobProcess, RemoteStage
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import JobSession
 from verifier.steps.checker import StepChecker
+from verifier.steps.device import ReplayDevice
 from verifier.steps.qualifying import QualifyingSteps
 
 
@@ -20,7 +21,9 @@ class JobContext:
 
     Attributes:
         audit_seconds: The estimated time of an audit on this machine, or 0 if the machine is not measured.
-        replay_thread: The one thread that replays a swarm's samples and flags.
+        spare_devices: The verifier's other devices, each with a process of its own. They only replay a swarm's updates.
+        replay_threads: Has a thread for the main device, and one for each spare device.
+        is_pool: Whether a pool pays for the job.
     """
 
     session: JobSession
@@ -30,7 +33,9 @@ class JobContext:
     checker: StepChecker
     qualifying_steps: QualifyingSteps
     audit_seconds: float
-    replay_thread: Executor
+    replay_threads: Executor
+    spare_devices: Sequence[ReplayDevice] = ()
+    is_pool: bool = False
 
     @property
     def stages(self) -> Sequence[RemoteStage]:

@@ -1,12 +1,16 @@
-"""The lock by which a verifier's loop and the replay of a sample take turns on the job's device."""
+"""The devices on which a verifier replays, and the lock by which its loop and a replay take turns on a device."""
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from sentinel_market.engine.steps.stage import Stage
 
 
 class DeviceLock:
-    """A fair lock for two threads. Hold it from `Stage.load_weights` until the result of the computation is read."""
+    """A fair lock. Hold it from `Stage.load_weights` until the result of the computation is read."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -29,3 +33,11 @@ class DeviceLock:
         """Let the other thread use the device if it is waiting, and then take it back."""
         self._lock.release()
         self.__enter__()
+
+
+@dataclass(frozen=True, eq=False)
+class ReplayDevice:
+    """A copy of the job's model, on which one replay runs at a time. `stages_by_class` is as in `JobProcess`."""
+
+    stages_by_class: Mapping[str, Sequence[Stage]]
+    lock: DeviceLock = field(default_factory=DeviceLock)

@@ -1,4 +1,4 @@
-"""Download the blobs of a swarm's replica to the disk. Messages after the cut (`verifier.steps.cuts`) are ignored.
+"""Download the blobs of a swarm's replica to the disk.
 
 The blobs are decoded only for a check, an audit or the merge. Large blobs are memory-mapped, so memory use does not
 grow with the number of replicas.
@@ -20,7 +20,7 @@ from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.node.outbox import read_blob, store_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.messages import DivergedMessage, Envelope, Message, Signed
+from sentinel_market.protocol.messages import Envelope
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
@@ -28,7 +28,6 @@ from sentinel_market.utils.files import sync_directory
 from sentinel_market.utils.mapped import Blob
 from verifier.steps.collector import ExpectedMessage, SignedPart, SignedStep, StepSource, list_messages
 from verifier.steps.context import JobContext
-from verifier.steps.cuts import find_cut
 
 _DOWNLOADS: Final = 4
 """This many blobs are downloaded at a time, so that the link is busy during the round trips."""
@@ -54,7 +53,7 @@ class StoredStep(JsonModel):
 
 
 def find_stored_step(session: JobSession, update: str) -> StoredStep | None:
-    """Return the step that `Inbox.store` has kept for the update with this digest, or None if the spool lacks it."""
+    """Return the step that `Inbox.store` has kept under its first stage's digest, or None if the spool lacks it."""
     with suppress(FileNotFoundError, MalformedError):
         return StoredStep.from_bytes((find_spool(session) / f"{update}.json").read_bytes())
     return None
@@ -98,7 +97,7 @@ def find_spool(session: JobSession) -> Path:
 
 
 class Inbox(StepSource):
-    """The messages of a replica's step that precede the cut, with their blobs on the disk.
+    """The messages of a replica's step, with their blobs on the disk.
 
     Attributes:
         missing: The messages that have not arrived, in causal order.
@@ -127,9 +126,7 @@ class Inbox(StepSource):
 
     def _download(self) -> bool:
         in_feed = {expected: StepSource.find(self, expected) for expected in self.missing}
-        # Look up the cut after the messages. In the other order, a cut that arrives in between would be missed.
-        cut_rank = self._find_cut_rank()
-        posted = {expected: signed for expected, signed in in_feed.items() if signed and self._rank(signed) < cut_rank}
+        posted = {expected: signed for expected, signed in in_feed.items() if signed}
         if posted:
             with ThreadPoolExecutor(_DOWNLOADS, "download") as pool:
                 list(pool.map(self._take, posted, posted.values()))
@@ -142,10 +139,6 @@ class Inbox(StepSource):
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         return self._arrived.get(expected)
-
-    def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
-        signed = super().find_failure(stage)
-        return signed if signed is not None and self._rank(signed) < self._find_cut_rank() else None
 
     def fetch(self, digest: str, max_bytes: int) -> Blob | None:
         return fetch_spooled(self._session, digest, max_bytes=max_bytes)
@@ -167,8 +160,7 @@ class Inbox(StepSource):
             messages=[(expected, signed.envelope) for expected, signed in self._arrived.items()],
             blobs=[signed.message.blob for signed in self._arrived.values()] + shards,
         )
-        for update in step.updates:
-            (find_spool(self._session) / f"{update.signed.digest}.json").write_bytes(stored.to_bytes())
+        (find_spool(self._session) / f"{step.updates[0].signed.digest}.json").write_bytes(stored.to_bytes())
 
     def _take(self, expected: ExpectedMessage, signed: SignedPart) -> None:
         max_bytes = max_update_bytes if expected.kind == "update" else max_output_bytes
@@ -178,10 +170,3 @@ class Inbox(StepSource):
         except MalformedError:  # `StepCollector` meets the same error, and blames the stage.
             self._oversized.add(expected)
         self._arrived[expected] = signed
-
-    def _rank(self, signed: Signed[Message]) -> float:
-        return self._session.feed.find_rank(signed)
-
-    def _find_cut_rank(self) -> float:
-        cut = find_cut(self._session, self._snapshot)
-        return float("inf") if cut is None else self._rank(cut)

@@ -1,6 +1,6 @@
 """Publish the proofs of a verifier's audits. `sentinel_market.verification.proofs` says what a proof is.
 
-The outbox sends in order, so a proof reaches the coordinator before the all-clear and the vote of its round.
+The outbox sends in order, so a proof reaches the coordinator before the record or the settlement that it justifies.
 A proof cannot be made again once the round's weights are gone, so each proof stays on the disk until the job ends.
 """
 
@@ -20,11 +20,11 @@ from sentinel_market.verification.proofs import make_proof
 from verifier.steps.collector import SignedPart
 
 _BATCH_SIZE: Final = 64
-"""Old proofs are sent in batches. A batch neither fills the memory nor holds up a vote for long."""
+"""Old proofs are sent in batches. A batch neither fills the memory nor holds up a record for long."""
 
 
 class ProofStore:
-    """One verifier's proofs in one job.
+    """The verifier's proofs in one job.
 
     Attributes:
         backlog: The files of the proofs that wait to be sent again.

@@ -67,11 +67,11 @@ class QualifyingSteps:
         self._class_ids = [compute_class.id for compute_class in spec.classes]
 
     def __contains__(self, worker: LeaseId) -> bool:
-        return bool(self.list_classes(worker))
+        return self.find_class(worker) is not None
 
-    def list_classes(self, worker: LeaseId) -> list[str]:
-        """Return the ids of the classes in which a worker has qualified. Only a lost feed can lead to two."""
-        return [class_id for class_id in self._class_ids if self._index_file(worker, class_id).exists()]
+    def find_class(self, worker: LeaseId) -> str | None:
+        """Return the id of the class in which a worker has qualified, or None."""
+        return next((class_id for class_id in self._class_ids if self._index_file(worker, class_id).exists()), None)
 
     def add(self, step: SignedStepClaim) -> None:
         """Keep an audited step as the qualifying step, unless the worker has one."""
@@ -135,7 +135,7 @@ def _read_index(path: Path) -> StepEvidence | None:
 
 @dataclass(frozen=True)
 class _Replay:
-    """This verifier's replay of a stage's qualifying step in one class.
+    """The verifier's replay of a stage's qualifying step in one class.
 
     Attributes:
         tensors: The digest of the stored evidence.
@@ -162,7 +162,7 @@ class Newcomers:
         self._steps = steps
         self._device = device
         self._replays: dict[tuple[int, str], _Replay] = {}
-        self._has_matched: dict[LeaseId, bool] = {}
+        self._refused: set[LeaseId] = set()
 
     @property
     def evidence(self) -> list[str]:
@@ -174,29 +174,30 @@ class Newcomers:
         holders = snapshot.job.holders
         if not self._session.spec.round_kind.qualifies_newcomers:
             return set(holders)
-        return {worker for worker in holders if self._has_matched.get(worker) or worker in self._steps}
+        return {worker for worker in holders if worker in self._steps}
 
     def list_refused(self, snapshot: JobSnapshot) -> list[LeaseId]:
         """Return the holders of slots whose qualifying step differs from the replay."""
-        return [worker for worker in snapshot.job.holders if self._has_matched.get(worker) is False]
+        return [worker for worker in snapshot.job.holders if worker in self._refused]
 
     def list_awaited(self, snapshot: JobSnapshot) -> list[LeaseId]:
         """Return the holders of an open job's slots that have not posted their qualifying step."""
         if snapshot.job.is_closed or self.failure is not None:
             return []
-        return sorted(snapshot.job.holders.keys() - self.list_eligible(snapshot) - self._has_matched.keys())
+        return sorted(snapshot.job.holders.keys() - self.list_eligible(snapshot) - self._refused)
 
     def find_class(self, lease: Lease) -> str:
-        """Return the id of a lease's class, which is the class of its first qualifying step in the feed.
+        """Return the id of a lease's class, which is the class of its stored qualifying step.
 
-        After a lost feed, the stored step counts until the worker posts a step again. If the new step passes in the
-        other class, the lease changes its class, because a peer that missed the old feed knows only the new step.
-        Each paid update stays slashable in the class in which it was computed. If this verifier has checked no step of
-        the lease, it takes the class that the feed states, because its peers may have put the worker on the roster.
+        After a lost disk, a worker on the roster may have no stored step. The class that the feed states then counts.
         """
-        qualified = self._steps.list_classes(lease.id) or list(self._process.stages_by_class)
-        stated = self._find_stated_class(lease)
-        return stated if stated in qualified else qualified[0]
+        stored = self._steps.find_class(lease.id)
+        if stored is not None:
+            return stored
+        signed = self._session.feed.find_worker_message(QualifyingStepMessage, lease)
+        if signed is not None and signed.message.claim.compute_class in self._process.stages_by_class:
+            return signed.message.claim.compute_class
+        return self._session.spec.compute_class.id
 
     def check(self, snapshot: JobSnapshot) -> list[LeaseId]:
         """Compare the qualifying steps that have arrived with the replay, and return their workers.
@@ -205,7 +206,7 @@ class Newcomers:
             ProcessFailedError: The job's process has failed. The call can be repeated.
         """
         checked = []
-        for worker in self.list_awaited(snapshot) + self._list_changed(snapshot):
+        for worker in self.list_awaited(snapshot):
             stage = worker.slot % len(self._process.stages)
             try:  # The replays come first, so that no worker is blamed for a step that cannot be computed.
                 replays = [self._replay(spec, stage) for spec in self._session.spec.by_class]
@@ -221,28 +222,11 @@ class Newcomers:
             replay = next((replay for replay in replays if replay.digests == signed.message.claim), None)
             if replay is None:
                 log.warning("Job %d, %s: %s", snapshot.job.number, worker, self._process.describe_mismatch())
+                self._refused.add(worker)
             else:
                 self._steps.add_stored(signed, replay.tensors)
-            self._has_matched[worker] = replay is not None
             checked.append(worker)
         return checked
-
-    def _list_changed(self, snapshot: JobSnapshot) -> list[LeaseId]:
-        """Return the qualified workers whose step in a new feed states another class, and is not checked yet."""
-        changed = []
-        for worker, lease in snapshot.leases.items():
-            qualified = self._steps.list_classes(worker)
-            was_refused = self._has_matched.get(worker) is False
-            if not qualified or was_refused or self.failure is not None:
-                continue
-            stated = self._find_stated_class(lease)
-            if stated is not None and stated not in qualified:
-                changed.append(worker)
-        return changed
-
-    def _find_stated_class(self, lease: Lease) -> str | None:
-        signed = self._session.feed.find_worker_message(QualifyingStepMessage, lease)
-        return None if signed is None else signed.message.claim.compute_class
 
     def _replay(self, spec: JobSpec, stage: int) -> _Replay:
         key = stage, spec.compute_class.id

@@ -42,7 +42,7 @@ class StepStatus(enum.Enum):
 
 
 class ReplicaTracker(ABC):
-    """The steps of a replica that this verifier has accepted in a round.
+    """The steps of a replica that the verifier has accepted in a round.
 
     Args:
         spec: The job's settings for the compute class of the replica's workers. See `JobSpec.by_class`.
@@ -162,7 +162,7 @@ class ReplicaTracker(ABC):
         if self._inbox and not self._inbox.wait_for_download():
             return StepStatus.INCOMPLETE
 
-        # Collect the messages, and match their signed digests with this verifier's weights and batch.
+        # Collect the messages, and match their signed digests with the verifier's weights and batch.
         step = self._step
         if self._collect() is StepStatus.REFUSED:
             return StepStatus.REFUSED
@@ -237,7 +237,7 @@ class ReplicaTracker(ABC):
             return StepStatus.FAILED
         if seconds > allowed:
             self.failure = Reason.from_error(
-                f"a step takes longer than the {allowed} s that the job allows, also at a verifier"
+                f"a step takes longer than the {allowed} s that the job allows, also at the verifier"
             )
             return StepStatus.FAILED
         self._tried_at = self.progress_marker

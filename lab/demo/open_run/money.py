@@ -82,7 +82,7 @@ def read_money(people: People, workers: Sequence[str], backers: list[BackerSumma
     return Money(
         backers=backers,
         workers=worker_pay,
-        verifier_pay=sum(read_books(job, chain.deployment.coordinator_fee_bps).verifiers for job in pool.jobs),
+        verifier_pay=sum(read_books(job, chain.deployment.coordinator_fee_bps).verifier for job in pool.jobs),
         fees=get_funds(chain.deployment.coordinator),
         remainder=get_funds(pool.account) + escrow,
     )

@@ -48,7 +48,7 @@ def run_open_run(context: CommandContext, folder: Path) -> None:
         minutes, seconds = divmod(int(time.monotonic() - began_at), 60)
         terminal.print(f"{minutes:2}:{seconds:02}  {sentence}")
 
-    tell("Starting a network on this machine, with two verifiers and two workers ...")
+    tell("Starting a network on this machine, with a verifier, a judge and two workers ...")
     network = LabNetwork(folder, verifiers=_NUM_VERIFIERS, workers=NUM_PEERS, min_pay=None, options=_NETWORK_OPTIONS)
     with network, closing(People(network)) as people, ExitStack() as stack:
         fund_pool(people, _open_pool(people, tell), tell)
@@ -166,7 +166,7 @@ def _close_job(people: People, history: JobHistory, tell: Tell) -> None:
     shutil.rmtree(people.get_home(ORGANIZER))
     tell("The organizer returns to close the job early. Then its machine is wiped.")
     people.wait_for(is_settled, "the last settlement")
-    tell(f"The verifier has replayed the last samples. {_describe_pay(history.job)}")
+    tell(f"The verifier has replayed the last pay periods. {_describe_pay(history.job)}")
 
 
 def _pull_model(people: People, job: Job, tell: Tell) -> Path:

@@ -95,10 +95,10 @@ def _describe_jobs(summary: Summary) -> str:
     lines = []
     for number, job in enumerate(summary.jobs, start=1):
         num_updates = sum(map(len, job.rounds))
-        outcomes = ", ".join(f"{count} {outcome}" for outcome, count in job.samples.items())
+        pay = ", ".join(f"{steps:,} {state}" for state, steps in job.pay.items() if steps)
         lines += [
             f"Job {number}: {job.recorded_steps:,} of {job.planned_steps:,} steps in {len(job.rounds)} rounds.",
-            f"  {num_updates} updates, and {job.proven_audits} of {job.owed_audits} owed audits. Samples: {outcomes}.",
+            f"  {num_updates} updates, and {job.proven_audits} of {job.owed_audits} owed audits. Steps: {pay}.",
         ]
         for name, trigger in job.findings.items():
             lines.append(f"  {name} failed an audit ({trigger}), and lost {show_amount(job.lost_stake.get(name, 0))}.")

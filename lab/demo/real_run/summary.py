@@ -33,7 +33,7 @@ class JobSummary(BaseModel):
     Attributes:
         rounds: The recorded steps of each worker in each round.
         validation: The verifier's validation losses in nats, by step.
-        samples: The number of samples with each outcome.
+        pay: The recorded steps, by the state of their pay.
         findings: What has triggered each failed audit, by worker.
         lost_stake: The slashes and burnt deposits, by worker.
         cost: The cost of the run up to this job's end, and its parts.
@@ -46,7 +46,7 @@ class JobSummary(BaseModel):
     validation: dict[int, float]
     owed_audits: int
     proven_audits: int
-    samples: dict[str, int]
+    pay: dict[str, int]
     findings: dict[str, str]
     lost_stake: dict[str, Amount]
     cost: dict[str, Amount]
@@ -91,7 +91,7 @@ def read_job(history: JobHistory, names: Mapping[str | None, str]) -> JobSummary
     for lease, deposit in history.burnt_deposits.items():
         lost_stake[workers[lease]] += deposit
     start = history.spec.start.steps
-    (audits,) = history.audits
+    audits = history.audits
     return JobSummary(
         planned_steps=history.job.terms.steps,
         recorded_steps=history.job.recorded_steps,
@@ -100,7 +100,7 @@ def read_job(history: JobHistory, names: Mapping[str | None, str]) -> JobSummary
         validation={start + point.steps: point.loss for point in history.validation if point.loss is not None},
         owed_audits=audits.owed,
         proven_audits=audits.proven,
-        samples=Counter(sample.outcome.name.lower() for sample in history.samples),
+        pay=vars(history.job.payroll.steps),
         findings={workers[finding.accused]: str(finding.trigger) for finding in history.findings},
         lost_stake=lost_stake,
         cost=vars(read_cost(history)),

@@ -11,7 +11,7 @@ from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.engine.conformance.self_test import run_self_test
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import measure_for_listing
+from sentinel_market.node.measurement import choose_listed_devices, measure_for_listing
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_speed
@@ -30,9 +30,10 @@ class OfferedClasses:
     portable_status: str
 
 
-def measure_classes(devices: Devices) -> OfferedClasses:
+def measure_classes(devices: Devices, role: ListedRole) -> OfferedClasses:
     """Run the self-test, and benchmark each class. That needs neither a key nor stake. Raises ConfigError."""
     native = native_class(devices)
+    devices = choose_listed_devices(devices, role)
     hardware = measure_for_listing(devices)
     speeds = {native: hardware.flops(native.default_precision)}
     if devices.count > 1:

@@ -19,7 +19,7 @@ from sentinel_market.protocol.costs.rates import (
     usual_hourly_price,
 )
 from sentinel_market.protocol.listing import ListedRole, Machine
-from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically
@@ -129,8 +129,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
     return {
         "Held pay": (
             "A single replica pays after each round. A swarm holds your pay until one random update has passed its "
-            f"audit. That is due after a tenth of the job or {_describe_period(MAX_SAMPLE_SECONDS)}, whichever is "
-            "sooner, and a queue of audits can add days. `sentinel status` says when pay is expected."
+            f"audit. That is usually due after a fifth of the job or {_describe_period(MAX_PERIOD_SECONDS)}, whichever "
+            "is sooner, and a queue of audits can add days. `sentinel status` says when it is due."
         ),
         "Reserved": (
             f"A job reserves up to {show_amount(max_reserved)} until you have left and its pay is settled. "
@@ -145,8 +145,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
             "A failed audit freezes the pay that it stands for. You lose your held pay and half of the job's stake, "
             f"and are banned, if {deployment.countersignatures + 1} verifiers sign that a step of yours is false. "
             f"There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
-            "Work that they do not record is not paid: up to 45 minutes in a usual job, and 4.5 hours in one with "
-            "the longest rounds."
+            "Work that the job's verifier does not record is not paid: up to 45 minutes in a usual job, and 4.5 hours "
+            "in one with the longest rounds."
         ),
         "Hardware": (
             "Audits compare every bit, so a card or a CPU that flips bits is slashed like a cheat. "

@@ -127,8 +127,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
     from sentinel_market.protocol.costs.rates import usual_hourly_price
 
     max_disk_bytes = options.max_disk_gb * 10**9
-    # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
-    machine = measure_machine(participant, reuse=options.role == "verifier", max_disk_bytes=max_disk_bytes)
+    machine = measure_machine(participant, role=options.role, max_disk_bytes=max_disk_bytes)
     hourly_price = options.min_pay
     if hourly_price is None:
         hourly_price = usual_hourly_price(flops=machine.half_flops)

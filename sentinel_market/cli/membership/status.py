@@ -27,14 +27,14 @@ class AccountStatus:
         time: The block's timestamp.
         wallet: The account's own ERC-20 balance, outside the contracts.
         vault: Its pay, stake and hot key in the StakeVault contract.
-        pay: Its position in each job that reserves its stake, and in each swarm with its pay that is not refunded yet.
+        pay: Its position in each job that reserves its stake, and in each job with its pay that is not refunded yet.
         late_pay: The coordinator's reasons for late pay, by the job's number.
         is_verifier: Whether it is an admitted verifier.
         gas: The native token balance, in wei, of the account and of its registered hot key.
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.
         program: The identity's worker or verifier.
         working: The running jobs in which the account is a worker.
-        verifying: The running jobs that name it as a verifier.
+        verifying: The running jobs that name it as their verifier.
         submitted: Its own jobs that are not refunded yet.
         drops: Its newest drops, or None if the coordinator does not give them.
     """
@@ -84,13 +84,13 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
             wallet=chain.token.balance_of(account, block=block),
             vault=vault,
             pay=pay,
-            late_pay=_read_late_pay(chain, account) if any(entry.pending for entry in pay) else {},
+            late_pay=_read_late_pay(chain, account) if any(entry.position.steps.held for entry in pay) else {},
             is_verifier=is_verifier,
             gas=gas,
             low_on_gas=tuple(address for address, wei in gas.items() if wei < needed_gas[address]),
             program=None if identity is None else read_program(settings, identity.name),
             working=tuple(job for job in running_jobs if _holds_slot(account, job)),
-            verifying=tuple(job for job in running_jobs if account in job.terms.verifiers),
+            verifying=tuple(job for job in running_jobs if job.terms.verifier == account),
             submitted=tuple(job for job in open_jobs if job.submitter == account),
             drops=_read_drops(chain, account) if vault.hot_key or vault.stake else (),
         )
@@ -100,11 +100,11 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
 
 def _read_all_pay(chain: ChainClient, account: str, open_jobs: Sequence[Job], block: int) -> tuple[JobPay, ...]:
     # Frozen pay outlasts the reservation of stake, but it keeps its job among the open ones.
-    jobs = {job.id: job for job in open_jobs if job.payroll.num_samples}
+    jobs = {job.id: job for job in open_jobs if job.recorded_steps}
     for position in chain.market.list_positions(account, block=block):
         jobs[position.job] = chain.market.get_job(position.job, block=block)
     entries = [read_pay(chain, job, account) for job in sorted(jobs.values(), key=lambda job: job.number)]
-    return tuple(entry for entry in entries if entry.position.reserved or entry.position.newest_sample)
+    return tuple(entry for entry in entries if entry.position.reserved or entry.has_steps)
 
 
 def _read_late_pay(chain: ChainClient, account: str) -> dict[int, str]:

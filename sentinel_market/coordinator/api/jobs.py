@@ -32,12 +32,18 @@ from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.services.retention import evict_abandoned_uploads, evict_evidence, evict_former_worker
-from sentinel_market.coordinator.storage.limits import Party, Role, RoleLimitError, StorageLimitError, max_message_bytes
+from sentinel_market.coordinator.storage.limits import (
+    Party,
+    Role,
+    RoleLimitError,
+    StorageLimitError,
+    max_message_bytes,
+    max_status_bytes,
+)
 from sentinel_market.engine.config.spec import Digest
 from sentinel_market.network.transport.api import (
     MAX_PART_BYTES,
     MAX_REPORTED_JOBS,
-    MAX_STATUS_BYTES,
     FeedResponse,
     ReportedJobs,
     UploadState,
@@ -59,16 +65,23 @@ _UPLOAD_ERRORS = _PARTY_ERRORS | errors(*BODY_ERRORS)
 
 
 class _RequireRole:
-    """A dependency that requires one of these roles in the job, and applies the account's rate limit."""
+    """A dependency that requires one of these roles in the job, and applies the account's rate limit.
+
+    If the route then refuses the request, this confirms the refusal on the chain.
+    """
 
     def __init__(self, roles: Collection[Role]) -> None:
         self._roles = roles
 
-    async def __call__(self, job: JobId, token: TokenDep, request: Request) -> JobAccess:
+    async def __call__(self, job: JobId, token: TokenDep, request: Request) -> AsyncIterator[JobAccess]:
         coordinator = await get_coordinator(request)
         access = await coordinator.jobs.authorize(job, token, self._roles)
         await _admit_party(request, access.party.address)
-        return access
+        try:
+            yield access
+        except (HTTPException, StorageLimitError) as error:
+            await coordinator.jobs.confirm_refusal(access.job, error)
+            raise
 
 
 async def _require_status_reader(job: JobId, token: TokenDep, request: Request) -> Job:
@@ -97,7 +110,7 @@ _AnyParty = Annotated[JobAccess, Depends(_RequireRole(ALL_ROLES))]
 _JobOfStatusReader = Annotated[Job, Depends(_require_status_reader)]
 _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.")]
 _BlobSize = Annotated[int, Query(ge=1, lt=2**53, description="The size of the whole blob, in bytes.")]
-_IsEvidence = Annotated[bool, Query(description="Use a verifier's separate quota for evidence.")]
+_IsEvidence = Annotated[bool, Query(description="Use the verifier's separate quota for evidence.")]
 
 
 @router.get("/jobs/{job}/feed", responses=_PARTY_ERRORS)
@@ -123,8 +136,8 @@ async def read_feed(
 )
 async def post_message(*, access: _MemberOrJudge, coordinator: CoordinatorDep, body: BodyDep) -> None:
     """Append a signed message to the feed. Posting it again changes nothing."""
-    # A vote is the largest message. Its envelope quotes the text, which can double it, and adds a signature.
-    max_bytes = 2 * max_message_bytes("vote", access.job.terms) + 256
+    # A round has the largest message. Its envelope quotes the text, which can double it, and adds a signature.
+    max_bytes = 2 * max_message_bytes("round", access.job.terms) + 256
     async with _storing(coordinator, access):
         await coordinator.feeds.post_message(access, await body.parse(Envelope, max_bytes))
 
@@ -159,7 +172,7 @@ async def get_blob(
     redirect: Annotated[bool, Query(description="Allow a redirect to the manifest's `store_url`.")] = False,
     byte_range: Annotated[str, Header(alias="Range", description="`bytes=FIRST-LAST` or `bytes=FIRST-`.")] = "",
 ) -> Response:
-    """Download a blob. Until it is in a record, only its author and the job's verifiers may read it."""
+    """Download a blob. Until it is in a record, only its author and the job's verifier may read it."""
     holder, size = await _locate_blob(coordinator, access, digest)
     if holder == access.job.id:  # Otherwise `schedule_copy` has checked that the blob is paid.
         await require_readable(coordinator, access, digest)
@@ -253,9 +266,9 @@ async def put_status(
 ) -> JobStatuses:
     """Replace the sender's status, and return the statuses that its role needs.
 
-    The job's verifiers and all workers with stake may send one.
+    The job's verifier and all workers with stake may send one.
     """
-    status = await body.parse(Status, MAX_STATUS_BYTES)
+    status = await body.parse(Status, max_status_bytes(token.account, job.terms))
     job = await coordinator.authorizer.require_status_author(job, token, status)
     return await coordinator.statuses.put(job, await coordinator.jobs.load_state(job), token.signer, status)
 
@@ -306,6 +319,6 @@ async def _storing(coordinator: Coordinator, access: JobAccess, upload: UploadId
             if await coordinator.blobs.run_in_thread(evict_abandoned_uploads, coordinator, access, upload):
                 raise HTTPException(429, "unfinished uploads were deleted to make room; send this again") from None
             is_evidence = access.party.role is Role.REPORTER
-            if is_evidence and await coordinator.blobs.run_in_thread(evict_evidence, coordinator, access):
+            if is_evidence and await coordinator.blobs.run_in_thread(evict_evidence, coordinator, access.job.id):
                 raise HTTPException(429, "older evidence was deleted to make room; send this again") from None
             raise

@@ -90,10 +90,9 @@ class BlobRepository(Repository):
             query = query.where(BLOBS.c.stored_at < stored_before)
         return self._engine.fetch_column(query)
 
-    def list_evidence(self, job_id: str) -> dict[str, str]:
-        """Return the verifier that is charged for each blob of evidence, by the blob's digest."""
-        query = select(BLOBS.c.digest, BLOBS.c.party).filter_by(job=job_id, role=Role.REPORTER.value)
-        return dict(self._engine.fetch(query))
+    def list_evidence(self, job_id: str) -> set[str]:
+        """Return the digests of the blobs that are charged to the verifier's quota of evidence."""
+        return set(self._engine.fetch_column(select(BLOBS.c.digest).filter_by(job=job_id, role=Role.REPORTER.value)))
 
     def list_worker_blobs(self, job_id: str) -> dict[str, dict[str, int]]:
         """Return the size of each blob that a worker is charged for, by the worker's key and the blob's digest."""

@@ -19,6 +19,7 @@ from sentinel_market.coordinator.database.tables import (
     MESSAGES,
     PARTS,
     PARTY_USAGE,
+    ROUND_NOTES,
     STATUSES,
     SUBMITTER_USAGE,
     UPLOADS,
@@ -136,5 +137,5 @@ class JobRepository(Repository):
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(select(PARTY_USAGE.c.size).filter_by(job=job_id)))
             charge_submitter(connection, job_id, -size)
-            for table in (JOBS, MESSAGES, COMPUTE_TIMES, BLOBS, UPLOADS, PARTS, PARTY_USAGE, STATUSES):
+            for table in (JOBS, MESSAGES, COMPUTE_TIMES, ROUND_NOTES, BLOBS, UPLOADS, PARTS, PARTY_USAGE, STATUSES):
                 connection.execute(delete(table).filter_by(job=job_id))

@@ -11,12 +11,12 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, bindparam, func, insert, select, true, update
+from sqlalchemy import ColumnElement, Connection, bindparam, func, insert, select, true, update
 from sqlalchemy import text as sql
 
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.notifications import NewMessage
-from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
+from sentinel_market.coordinator.database.tables import JOBS, MESSAGES, ROUND_NOTES
 from sentinel_market.coordinator.database.usage import JobDeletedError, charge_party, lock_submitter, require_space
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
 from sentinel_market.network.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, FeedResponse
@@ -26,11 +26,10 @@ from sentinel_market.protocol.messages import (
     GenerationMessage,
     Message,
     ReportMessage,
-    SettlementMessage,
+    RoundMessage,
     Signed,
     StepMessage,
     UpdateMessage,
-    VoteMessage,
 )
 
 _JSON_OVERHEAD_BYTES: Final = 256
@@ -108,6 +107,8 @@ class MessageRepository(Repository):
                     _ADD_COMPUTE_TIME,
                     {"job": job_id, "lease": str(signed.message.worker), "ms": signed.message.compute_ms},
                 )
+            if isinstance(signed.message, RoundMessage) and (signed.message.left_out or signed.message.findings):
+                _add_round_note(connection, signed.message, appended.position)
             if isinstance(signed.message, ReportMessage):
                 connection.execute(update(JOBS).filter_by(job=job_id).values(reported_at=int(time.time())))
             self._engine.notify(connection, appended)
@@ -135,7 +136,7 @@ class MessageRepository(Repository):
         """Return the ids of the jobs with expiring blobs that are not released yet."""
         return self._engine.fetch_column(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct())
 
-    def list_indexes(self, job_id: str, kinds: Sequence[str] = ("vote", "finding", "report")) -> set[str]:
+    def list_indexes(self, job_id: str, kinds: Sequence[str] = ("round", "report")) -> set[str]:
         """Return the digests of the checkpoint manifests and the evidence indexes that these kinds of messages name."""
         query = select(MESSAGES.c.blob).where(
             MESSAGES.c.job == job_id, MESSAGES.c.kind.in_(kinds), MESSAGES.c.blob.is_not(None)
@@ -188,7 +189,7 @@ class MessageRepository(Repository):
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
         """Like `release_expired`, for the checkpoint manifests before this step, except those in `kept`."""
-        is_older = (MESSAGES.c.kind == "vote") & (MESSAGES.c.cursor < steps)
+        is_older = (MESSAGES.c.kind == "round") & (MESSAGES.c.cursor < steps)
         return self._release(job_id, [is_older & MESSAGES.c.blob.not_in(kept)])
 
     def _release(self, job_id: str, selections: Sequence[ColumnElement[bool]]) -> list[str]:
@@ -200,6 +201,21 @@ class MessageRepository(Repository):
                 released.update(connection.scalars(select(MESSAGES.c.blob).where(*conditions)))
                 connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
         return list(released)
+
+
+def _add_round_note(connection: Connection, message: RoundMessage, position: int) -> None:
+    # A record does not name the replica of its work, but the updates do. All stages of a replica have the same steps.
+    steps = {work.newest_update: work.steps for work in message.record.work}
+    updates = select(MESSAGES.c.replica, MESSAGES.c.digest).where(_IS_IN_JOB, MESSAGES.c.digest.in_(steps))
+    steps_by_replica = {replica: steps[digest] for replica, digest in connection.execute(updates, {"job": message.job})}
+    note = {
+        "job": message.job,
+        "position": position,
+        "record": message.record.digest(),
+        "left_out_steps": sum(steps_by_replica.get(replica, 0) for replica in set(message.left_out)),
+        "has_findings": bool(message.findings),
+    }
+    connection.execute(insert(ROUND_NOTES), note)
 
 
 def _to_key(signed: Signed[Message]) -> dict[str, str]:
@@ -223,10 +239,8 @@ def fill_page(feed_id: str, messages: Iterable[tuple[int, str, str]], *, end: in
 
 
 def _find_cursor(message: Message) -> int | None:
-    if isinstance(message, VoteMessage):
+    if isinstance(message, RoundMessage):
         return message.record.total_steps
-    if isinstance(message, SettlementMessage):
-        return message.settlement.sample
     if isinstance(message, GenerationMessage):
         return message.steps
     return message.cursor if isinstance(message, StepMessage) else None

@@ -7,45 +7,40 @@ The messages of an earlier protocol version can have further fields, which are i
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any, Final
 
-from pydantic import ValidationError
-from sqlalchemy import ColumnElement, func, select
+from sqlalchemy import Select, func, select
 
 from sentinel_market.coordinator.database.engine import Repository
-from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MESSAGES
+from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MESSAGES, ROUND_NOTES
 from sentinel_market.engine.config.metrics import ValidationPoint
-from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
     Envelope,
-    FindingMessage,
+    Finding,
     GenerationMessage,
     Message,
     ReportMessage,
+    RoundMessage,
     RulingMessage,
-    SettlementMessage,
     Signed,
     ValidationLossMessage,
-    VoteMessage,
-    find_agreed_points,
     open_envelope,
 )
 from sentinel_market.utils.errors import MalformedError
 
 MAX_CURVE_UPDATES: Final = 4096
 _MAX_ROWS_PER_POINT: Final = 64
-_MAX_VOTES: Final = 300
-_MAX_VERDICTS: Final = 64
-_MAX_VOTE_BYTES: Final = 2 << 20
+_MAX_ROUND_MESSAGES: Final = 200
+_MAX_ROUND_BYTES: Final = 2 << 20
 
 
 class ProgressRepository(Repository):
-    """Reads the losses, votes and findings of jobs from their feeds. Each method is one transaction."""
+    """Reads the losses, rounds and findings of jobs from their feeds. Each method is one transaction."""
 
     def list_training_curve(self, job_id: str, max_points: int) -> list[tuple[int, float]]:
         """Return a single replica's training loss, downsampled to evenly spaced points.
@@ -81,62 +76,50 @@ class ProgressRepository(Repository):
                 points.append((entry.steps, statistics.fmean(values)))
         return points
 
-    def list_validation_points(self, job: Job, limit: int) -> list[ValidationPoint]:
-        """Return the evaluations on which enough verifiers agree. At most `limit` messages per verifier are read."""
-        reports = []
-        for account in job.terms.verifiers:
-            for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account):
-                reports.append((account, ValidationLossMessage.model_validate_json(row.text, extra="ignore")))
-        return find_agreed_points(reports, job.terms.threshold)
+    def list_validation_points(self, job_id: str, limit: int) -> list[ValidationPoint]:
+        """Return a job's evaluations, in the order of their steps. At most `limit` messages are read."""
+        points = {}
+        for row in self._list_messages(job_id, ["validation_loss"], limit):
+            message = ValidationLossMessage.model_validate_json(row.text, extra="ignore")
+            points[message.steps] = message.to_point()
+        return [points[steps] for steps in sorted(points)]
 
-    def get_newest_generation(self, job_id: str, *, max_steps: int) -> tuple[str, GenerationMessage] | None:
-        """Return the newest texts of a checkpoint with at most `max_steps`, with the account of their verifier."""
+    def get_newest_generation(self, job_id: str, *, max_steps: int) -> GenerationMessage | None:
+        """Return the newest texts of a checkpoint with at most `max_steps`."""
         query = (
-            select(MESSAGES.c.party, MESSAGES.c.text)
+            select(MESSAGES.c.text)
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "generation", MESSAGES.c.cursor <= max_steps)
             .order_by(MESSAGES.c.cursor.desc(), MESSAGES.c.position)
             .limit(1)
         )
-        rows = self._engine.fetch(query)
-        if not rows:
-            return None
-        return rows[0].party, GenerationMessage.model_validate_json(rows[0].text)
+        texts = self._engine.fetch_column(query)
+        return GenerationMessage.model_validate_json(texts[0]) if texts else None
 
-    def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
-        """Return the newest votes that go no further than the recorded steps, ordered by their verifier."""
+    def list_round_messages(
+        self, job_id: str, *, recorded_steps: int, limit: int = _MAX_ROUND_MESSAGES
+    ) -> list[RoundMessage]:
+        """Return the newest messages of rounds that go no further than the recorded steps, oldest first."""
         newest = (
-            select(MESSAGES.c.position, func.length(MESSAGES.c.text))
-            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "vote", MESSAGES.c.cursor <= recorded_steps)
+            _select_sizes(job_id)
+            .where(MESSAGES.c.kind == "round", MESSAGES.c.cursor <= recorded_steps)
             .order_by(MESSAGES.c.cursor.desc())
             .limit(limit)
         )
-        with self._engine.begin() as connection:
-            rows = connection.execute(newest).all()
-            totals = accumulate(size for _, size in rows)
-            positions = [
-                position for (position, _), total in zip(rows, totals, strict=True) if total <= _MAX_VOTE_BYTES
-            ]
-            query = select(MESSAGES.c.text).where(MESSAGES.c.job == job_id, MESSAGES.c.position.in_(positions))
-            texts = connection.scalars(query.order_by(MESSAGES.c.party, MESSAGES.c.position)).all()
-        return _parse_votes(texts)
+        return list(self._read_rounds(job_id, newest).values())
 
-    def list_damage_votes(self, job: Job) -> list[VoteMessage]:
-        """Return the votes that call a job damaged at its recorded steps."""
-        conditions = (MESSAGES.c.cursor == job.recorded_steps, MESSAGES.c.text.contains(f'"{Cause.DAMAGED}"'))
-        rows = self._list_messages(job.id, ["vote"], _MAX_VERDICTS, *conditions)
-        votes = _parse_votes(row.text for row in rows)
-        return [vote for vote in votes if vote.failure is not None and vote.failure.cause is Cause.DAMAGED]
-
-    def list_verdicts(self, job_id: str, sample: int) -> list[SettlementMessage]:
-        """Return each verifier's newest message about a sample."""
-        rows = self._list_messages(job_id, ["settlement"], _MAX_VERDICTS, MESSAGES.c.cursor == sample)
-        newest = {row.party: row.text for row in rows}
-        return [SettlementMessage.model_validate_json(text) for text in newest.values()]
-
-    def list_findings(self, job_id: str, limit: int | None) -> list[tuple[str, FindingMessage]]:
-        """Return the first findings of a job, each with the account of its verifier."""
-        rows = self._list_messages(job_id, ["finding"], limit)
-        return [(row.party, FindingMessage.model_validate_json(row.text, extra="ignore")) for row in rows]
+    def list_findings(self, job_id: str, limit: int) -> dict[Finding, Report | None]:
+        """Return the first findings of a job, oldest first. A finding that was reported has its report."""
+        notes = select(ROUND_NOTES.c.position).filter_by(job=job_id, has_findings=True)
+        oldest = _select_sizes(job_id).where(MESSAGES.c.position.in_(notes)).order_by(MESSAGES.c.position).limit(limit)
+        messages: dict[int, RoundMessage | ReportMessage] = {**self._read_rounds(job_id, oldest)}
+        for row in self._list_messages(job_id, ["report"], limit):
+            messages[row.position] = ReportMessage.model_validate_json(row.text)
+        findings: dict[Finding, Report | None] = {}
+        for _, message in sorted(messages.items()):
+            report = message.report if isinstance(message, ReportMessage) else None
+            for finding in message.findings:  # A round's message repeats the finding of a report.
+                findings[finding] = findings.get(finding) or report
+        return dict(islice(findings.items(), limit))
 
     def list_case_messages(self, job_id: str, limit: int) -> list[Signed[Message]]:
         """Return the first reports and rulings of a job."""
@@ -151,12 +134,13 @@ class ProgressRepository(Repository):
         return [RulingMessage.model_validate_json(row.text) for row in self._list_messages(job_id, ["ruling"], None)]
 
     def list_reports(self, job_id: str | None = None) -> list[Report]:
-        """Return the reports in one job's feed, or in all feeds."""
+        """Return the reports in one job's feed, or in all feeds. Those of a job are oldest first."""
         jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
         if job_id is not None:
             jobs = jobs.filter_by(job=job_id)
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
-        return [ReportMessage.model_validate_json(text).report for text in self._engine.fetch_column(query)]
+        texts = self._engine.fetch_column(query.order_by(MESSAGES.c.position + 0))
+        return [ReportMessage.model_validate_json(text).report for text in texts]
 
     def get_newest_cursors(self, job_id: str, *, since: int) -> dict[str, int]:
         """Return the cursor of the newest update, by worker's key. Cursors before `since` are left out."""
@@ -182,13 +166,21 @@ class ProgressRepository(Repository):
             times[lease.id.slot] = computing_ms, held_ms - computing_ms
         return times
 
-    def _list_messages(
-        self, job_id: str, kinds: list[str], limit: int | None, *conditions: ColumnElement[bool]
-    ) -> Sequence[Any]:
+    def _read_rounds(self, job_id: str, sizes: Select[int, Any]) -> dict[int, RoundMessage]:
+        """Return the messages that a `_select_sizes` names, by their position. The last may be left out for size."""
+        with self._engine.begin() as connection:
+            rows = connection.execute(sizes).all()
+            totals = accumulate(size for _, size in rows)
+            positions = [row.position for row, total in zip(rows, totals, strict=True) if total <= _MAX_ROUND_BYTES]
+            query = select(MESSAGES).where(MESSAGES.c.job == job_id, MESSAGES.c.position.in_(positions))
+            messages = connection.execute(query.order_by(MESSAGES.c.position)).all()
+        return {row.position: RoundMessage.model_validate_json(row.text, extra="ignore") for row in messages}
+
+    def _list_messages(self, job_id: str, kinds: list[str], limit: int | None) -> Sequence[Any]:
         query = (
             select(MESSAGES)
             .filter_by(job=job_id)
-            .where(MESSAGES.c.kind.in_(kinds), *conditions)
+            .where(MESSAGES.c.kind.in_(kinds))
             # `+ 0` keeps SQLite from using the primary key for the order, which would scan the whole feed.
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
@@ -196,9 +188,5 @@ class ProgressRepository(Repository):
         return self._engine.fetch(query)
 
 
-def _parse_votes(texts: Iterable[str]) -> list[VoteMessage]:
-    votes = []
-    for text in texts:
-        with suppress(ValidationError):  # A vote of an earlier protocol version can name an unknown cause.
-            votes.append(VoteMessage.model_validate_json(text, extra="ignore"))
-    return votes
+def _select_sizes(job_id: str) -> Select[int, Any]:
+    return select(MESSAGES.c.position, func.length(MESSAGES.c.text)).where(MESSAGES.c.job == job_id)

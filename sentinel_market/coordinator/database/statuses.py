@@ -1,4 +1,4 @@
-"""SQL queries on the statuses of a job's workers and verifiers. `services/statuses.py` calls them."""
+"""SQL queries on the statuses of a job's workers and its verifier. `services/statuses.py` calls them."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ MESSAGES: Final = Table(
     Column("kind", String, nullable=False),
     Column("topic", String),  # Readers select by it.
     Column("replica", BigInteger),
-    Column("cursor", BigInteger),  # A worker's cursor, the steps of a checkpoint, or a settlement's sample.
+    Column("cursor", BigInteger),  # A worker's cursor, or the steps of a checkpoint.
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
     Column("blob", String),  # The message keeps this blob from being deleted.
     Column("expires", Boolean, nullable=False),  # If true, the blob is freed once a record has ended its round.
@@ -57,6 +57,17 @@ COMPUTE_TIMES: Final = Table(
     Column("total_ms", BigInteger),
 )
 """The sum of `compute_ms` over each lease's updates, so that the web page need not scan a feed."""
+
+ROUND_NOTES: Final = Table(
+    "round_notes",
+    METADATA,
+    Column("job", String, primary_key=True),
+    Column("position", BigInteger, primary_key=True),  # The position of the round's message.
+    Column("record", String, nullable=False),  # The digest of its record, which may never reach the chain.
+    Column("left_out_steps", BigInteger, nullable=False),
+    Column("has_findings", Boolean, nullable=False),
+)
+"""The rounds with a left-out update or a finding, so that the web page need not scan a feed."""
 
 BLOBS: Final = Table(
     "blobs",
@@ -164,6 +175,7 @@ INDEX_EVENTS: Final = Table(
     Column("steps", BigInteger, nullable=False),
     Column("case", String, index=True),
     Column("details", Text),  # The JSON of a `Slash` or a `Round`.
+    Column("record", String),  # The digest of a `Round`.
     Index("index_events_by_job", "job", "kind", "id"),
 )
 """The contracts' events. `protocol.history.Event` explains the columns."""

@@ -84,7 +84,7 @@ def require_space(
     """
     if submitter_bytes is None:
         raise JobDeletedError(job_id)
-    # Only the submitter's uploads are checked. Otherwise it could fill its quota to block its workers and verifiers.
+    # Only the submitter's uploads are checked. Otherwise it could fill its quota to block the other parties.
     if party.role is Role.SUBMITTER and submitter_bytes + usage.size > limits.submitter_bytes:
         raise StorageLimitError(
             f"the jobs of one submitter may store {limits.submitter_bytes:,} bytes together, and those of this one "

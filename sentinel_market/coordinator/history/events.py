@@ -1,7 +1,7 @@
 """Convert the contracts' logs into the events of the index, without I/O.
 
 The vault's `Credited` does not say what a payment is for. A worker's pay has a `PayMoved` of its own, and a refund and
-the rewards of a slash follow their logs. All other credits are the fees of the verifiers and of the coordinator.
+the rewards of a slash follow their logs. All other credits are the fees of the verifier and of the coordinator.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def interpret_logs(
         first_id: The id of the first new event.
     """
     entries: list[Entry] = []
-    moved_pay = _sum_moved_pay(logs)
+    recorded_pay = _sum_recorded_pay(logs)
     for log, credits in _attach_credits(logs):
         job_id = log.args["job"].hex()
         time = block_times[log.block]
@@ -64,10 +64,10 @@ def interpret_logs(
         if log.name == "RoundClosed":
             entry = newest_rounds[job_id] = _summarize_round(log, newest_rounds[job_id], time)
             kind = "accepted" if entry.parent == job_id else "round"
-            rows = [{"kind": kind, "amount": moved_pay[log.args["digest"]], "steps": entry.steps, "details": entry}]
-        elif log.name == "SampleSettled":
-            kind = f"sample_{Outcome(log.args['outcome']).name.lower()}"
-            rows = [{"kind": kind, "account": log.args["worker"], "amount": moved_pay[_name_sample(log)]}]
+            amount = recorded_pay[log.args["digest"]]
+            rows = [{"kind": kind, "amount": amount, "steps": entry.steps, "details": entry}]
+        elif log.name in ("PaySettled", "PayResolved"):
+            rows = [{"kind": _name_decision(log), "account": log.args["worker"], "amount": log.args["amount"]}]
         elif log.name == "PayMoved":
             rows = list(_interpret_move(log))
         elif log.name == "StakeSlashed":
@@ -83,22 +83,23 @@ def interpret_logs(
     return entries
 
 
-def _sum_moved_pay(logs: Sequence[ChainEvent]) -> Counter[object]:
-    """Return the workers' pay in each record by its digest, and in each settled sample by `_name_sample`."""
-    amounts: Counter[object] = Counter()
-    record = None
+def _sum_recorded_pay(logs: Sequence[ChainEvent]) -> Counter[bytes]:
+    """Return the workers' pay in each record, by the record's digest."""
+    amounts: Counter[bytes] = Counter()
+    record = b""
     for log in logs:
         if log.name == "RoundClosed":
             record = log.args["digest"]
         elif log.name == "PayMoved" and _PAY_KINDS[log.args["source"]] is None:
             amounts[record] += log.args["amount"]
-        elif log.name == "PayMoved":
-            amounts[_name_sample(log)] = log.args["amount"]
     return amounts
 
 
-def _name_sample(log: ChainEvent) -> tuple[bytes, int]:
-    return log.args["job"], log.args["sample"]
+def _name_decision(log: ChainEvent) -> str:
+    """Return the kind of event for the verifier's settlement, or for the owner's decision."""
+    if log.name == "PaySettled":
+        return f"pay_{Outcome(log.args['outcome']).name.lower()}"
+    return "pay_granted" if log.args["released"] else "pay_returned"
 
 
 def _attach_credits(logs: Sequence[ChainEvent]) -> list[tuple[ChainEvent, list[tuple[str, int]]]]:
@@ -159,7 +160,7 @@ def _interpret_move(log: ChainEvent) -> Iterator[dict[str, Any]]:
 
 
 def _interpret_fees(credits: Sequence[tuple[str, int]], coordinator: str) -> Iterator[dict[str, Any]]:
-    """The market pays the coordinator last. Its account may also be one of the verifiers."""
+    """The market pays the coordinator last. Its account may also be the job's verifier."""
     for number, (account, amount) in enumerate(credits, start=1):
         is_coordinator = number == len(credits) and account == coordinator
         yield {"kind": "coordinator" if is_coordinator else "verifier", "account": account, "amount": amount}

@@ -27,7 +27,7 @@ _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
 _MIN_STEP_SECONDS: Final = 0.25
 """The shortest time between the starts of two steps, which limits the load on the node during a catch-up."""
-_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "PayMoved", "SampleSettled", "StakeSlashed"})
+_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "PayMoved", "PaySettled", "PayResolved", "StakeSlashed"})
 """The logs that always yield at least one event."""
 
 
@@ -176,7 +176,8 @@ class Indexer:
             *(market[name] for name in JOB_LOGS),
             market.RoundClosed,
             market.PayMoved,
-            market.SampleSettled,
+            market.PaySettled,
+            market.PayResolved,
             reader.get_contract("Court").events.StakeSlashed,
             reader.get_contract("StakeVault").events.Credited,
             reader.get_contract("VerifierRegistry").events.VerifierRemoved,

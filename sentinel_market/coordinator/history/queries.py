@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -12,7 +11,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, exists, func, select
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
+from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS, ROUND_NOTES
 from sentinel_market.coordinator.history.store import (
     ALL_DAYS,
     ALL_JOBS,
@@ -47,8 +46,8 @@ _PAID_ROLES: Final = get_args(PaidRole)
 _ROLES: Final = {"posted": "submitter", "claimed": "worker", **{role: role for role in _PAID_ROLES}}
 """The role that an event of this kind gives to its account."""
 _MAX_CASE_MESSAGES: Final = 200
-_VOTES_PER_DROP: Final = 32
-"""The number of votes that are searched for the reason of a drop."""
+_MESSAGES_PER_DROP: Final = 32
+"""The number of rounds' messages that are searched for the reason of a drop."""
 
 
 @dataclass(frozen=True)
@@ -127,13 +126,26 @@ class History:
         with self._engine.begin() as connection:
             return read_rounds(connection, job_id, limit)
 
+    def list_recorded_steps(self, job_id: str, *, limit: int) -> list[int]:
+        """Return a job's steps after each of its first records, oldest first, beginning with its acceptance."""
+        is_round = (INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(("accepted", "round")))
+        query = select(INDEX_EVENTS.c.steps).where(*is_round).order_by(INDEX_EVENTS.c.id).limit(limit)
+        return self._engine.fetch_column(query)
+
+    def count_left_out_steps(self, job_id: str) -> int:
+        """Return the recorded steps that the merge has left out, as far as the job's feed still says."""
+        records = select(INDEX_EVENTS.c.record).filter_by(job=job_id, kind="round")
+        notes = select(ROUND_NOTES.c.record, ROUND_NOTES.c.left_out_steps).filter_by(job=job_id)
+        steps_by_record = dict(self._fetch(notes.where(ROUND_NOTES.c.record.in_(records))))  # A message may repeat.
+        return sum(steps_by_record.values())
+
     def list_workers(self, job_id: str) -> dict[LeaseId, str]:
         """Return the account that has claimed each lease of a job."""
         rows = self._fetch(select(INDEX_EVENTS).filter_by(job=job_id, kind="claimed"))
         return {LeaseId(row.slot, row.lease): row.account for row in rows}
 
     def list_unruled_reports(self, job_id: str) -> list[Report]:
-        """Return the reports on which no other verifier has ruled, unless their account is slashed in this job."""
+        """Return the reports on which no judge has ruled, unless their account is slashed in this job."""
         reports = {self._digest_report(report): report for report in self._database.progress.list_reports(job_id)}
         if not reports:
             return []
@@ -182,7 +194,7 @@ class History:
         return account_jobs
 
     def list_drops(self, account: str) -> list[Drop]:
-        """Return a worker's newest drops, each with the reason from a vote for its record."""
+        """Return a worker's newest drops, each with the reason from the message of its round."""
         jobs = select(INDEX_TOTALS.c.job).filter_by(day=ALL_DAYS, account=account, kind="dropped")
         record = INDEX_EVENTS.alias()
         is_its_record = (record.c.job == INDEX_EVENTS.c.job) & (record.c.transaction == INDEX_EVENTS.c.transaction)
@@ -193,10 +205,10 @@ class History:
             .where(INDEX_EVENTS.c.job.in_(jobs), INDEX_EVENTS.c.kind == "dropped", INDEX_EVENTS.c.account == account)
         )
         drops = []
-        list_votes = self._database.progress.list_newest_votes
+        list_messages = self._database.progress.list_round_messages
         for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(MAX_DROPS)):
-            votes = list_votes(row.job, recorded_steps=row.recorded_steps, limit=_VOTES_PER_DROP)
-            drop = collect_drops(votes).get(LeaseId(row.slot, row.lease))
+            messages = list_messages(row.job, recorded_steps=row.recorded_steps, limit=_MESSAGES_PER_DROP)
+            drop = collect_drops(messages).get(LeaseId(row.slot, row.lease))
             reason = drop.describe() if drop else ""
             amount = int(row.amount)
             drops.append(Drop(job=row.number, time=row.time, reason=reason, amount=amount, burnt=show_amount(amount)))
@@ -232,11 +244,7 @@ class History:
         """Return a job's cases, oldest first. Those without a slash are deleted with the job's feed."""
         jobs = self._list_jobs(INDEX_JOBS.c.job == job_id, limit=1)
         query = select(INDEX_EVENTS).filter_by(job=job_id, kind="slashed").order_by(INDEX_EVENTS.c.id)
-        slashes = []
-        for row in self._fetch(query):
-            details = json.loads(row.details)
-            details["transaction"] = row.transaction  # Version 0.28 stored it only in this column.
-            slashes.append(_SLASH.validate_json(json.dumps(details)))
+        slashes = [_SLASH.validate_json(row.details) for row in self._fetch(query)]
         messages = self._database.progress.list_case_messages(job_id, _MAX_CASE_MESSAGES)
         cases = []
         for case in collect_cases(messages, slashes, self._domain):

@@ -194,6 +194,7 @@ def _encode_entry(entry: Entry) -> dict[str, Any]:
         **vars(entry.event),
         "amount": _encode_amount(entry.event.amount),
         "block_hash": entry.block_hash,
+        "record": entry.details.digest if isinstance(entry.details, Round) else None,
         "details": None if entry.details is None else to_json(entry.details).decode(),
     }
 

@@ -22,7 +22,8 @@ from sentinel_market.coordinator.page.views.account import (
     build_report_view,
     build_reservation_view,
 )
-from sentinel_market.coordinator.page.views.case import Accusation, CaseView, build_case_view, case_matches_finding
+from sentinel_market.coordinator.page.views.case import Accusation, CaseView, build_case_view
+from sentinel_market.coordinator.page.views.doubts import find_last_kept, select_trusted
 from sentinel_market.coordinator.page.views.job import (
     FeedProgress,
     JobDetailView,
@@ -40,10 +41,9 @@ from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.held_pay import explain_held_pay
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.messages import FindingMessage
-from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.protocol.verdict import Verdict, judge_job
+from sentinel_market.protocol.market import Job, Report
+from sentinel_market.protocol.messages import Finding
+from sentinel_market.protocol.verdict import Verdict, describe_doubts, judge_job
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
@@ -51,7 +51,7 @@ JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
 _LEADERS: Final = 10
 _MAX_POINTS: Final = 500
-MAX_EVALUATIONS: Final = 5000
+_MAX_EVALUATIONS: Final = 5000
 _MAX_ROUNDS: Final = 100
 _MAX_EVENTS: Final = 100
 _MAX_ROWS: Final = 50
@@ -108,15 +108,12 @@ class ViewReader:
         spec = self._history.get_spec(job.id)
         record = None if indexed else self._chain.market.newest_record(job)
         pool = None if indexed else self._chain.pools.find_pool(job)
-        validation = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
-        best = None if job.payroll.damaged else find_best(validation)  # Damaged weights can have the lowest loss.
+        validation = self._list_points(job)
+        verdict = judge_job(job)
         events = self._history.list_events(job.id, limit=_MAX_EVENTS)
         accusations = self._list_accusations(job)
-        parties = [
-            pool.organizer if pool else job.submitter,
-            *job.terms.verifiers,
-            *(accusation.worker for accusation in accusations),
-        ]
+        parties = [pool.organizer if pool else job.submitter, job.terms.verifier]
+        parties += [accusation.worker for accusation in accusations]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         cursors = {}
@@ -126,8 +123,10 @@ class ViewReader:
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
-            verdict=self._judge(job),
-            best_steps=best.steps if best else None,
+            verdict=verdict,
+            doubts=self._describe_doubts(job, spec, validation),
+            left_out_steps=self._history.count_left_out_steps(job.id),
+            best_steps=self._find_best_steps(job, verdict, validation),
             late_pay=self._explain_late_pay(job),
             cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
@@ -135,7 +134,7 @@ class ViewReader:
             validation_curve=self._thin_validation_curve(validation),
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
-            votes=self._database.progress.list_newest_votes(job.id, recorded_steps=job.recorded_steps),
+            messages=self._database.progress.list_round_messages(job.id, recorded_steps=job.recorded_steps),
             audits=self._audits.jobs.get(job.number),
             events=events,
             names=self._find_names(parties),
@@ -197,8 +196,7 @@ class ViewReader:
         row = self._history.find_case(case_id)
         if row is None:
             raise HTTPException(404, "there is no case with this id")
-        findings = self._list_findings(row.job)
-        matches = (finding for verifier, finding in findings if case_matches_finding(row.case, finding, verifier))
+        matches = (finding for finding, report in self._list_findings(row.job).items() if report == row.case.report)
         return self._build_case_view(_accusation_from_case(row, next(matches, None)), row.job)
 
     def read_finding(self, job_number: int, number: int) -> CaseView:
@@ -245,27 +243,43 @@ class ViewReader:
         return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]
 
     def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
-        return summarize_job(job, spec, self._explain_wait(job, spec), verdict=self._judge(job), fee_bps=self._fee_bps)
+        return summarize_job(job, spec, self._explain_wait(job, spec), verdict=judge_job(job), fee_bps=self._fee_bps)
 
-    def _judge(self, job: Job) -> Verdict:
-        votes = self._database.progress.list_damage_votes(job) if job.is_over else []
-        voted_damaged = any(self._chain.domain.record_digest(vote.record) == job.newest_record for vote in votes)
-        return judge_job(job, voted_damaged=voted_damaged)
+    def _list_points(self, job: Job) -> list[ValidationPoint]:
+        return self._database.progress.list_validation_points(job.id, _MAX_EVALUATIONS)
+
+    def _list_trusted_steps(self, job: Job) -> list[int]:
+        """Return the steps of the checkpoints before a job's first failed or damaged pay period. It must have one."""
+        recorded_steps = self._history.list_recorded_steps(job.id, limit=job.payroll.first_suspect_round)
+        return select_trusted(job.payroll, recorded_steps)
+
+    def _describe_doubts(self, job: Job, spec: JobSpec | None, points: Sequence[ValidationPoint]) -> list[str]:
+        trusted_steps = find_last_kept(spec, self._list_trusted_steps(job), points) if job.payroll.false_updates else 0
+        if spec and trusted_steps:  # The commands and the model card count from the start of the run.
+            trusted_steps += spec.start.steps
+        left_out_steps = self._history.count_left_out_steps(job.id)
+        return describe_doubts(job.payroll, left_out_steps=left_out_steps, trusted_steps=trusted_steps)
+
+    def _find_best_steps(self, job: Job, verdict: Verdict, points: Sequence[ValidationPoint]) -> int | None:
+        best = find_best(points)
+        if best is None:
+            return None
+        # Damaged weights can have the lowest loss.
+        is_suspect = verdict.distrusts_model and job.payroll.first_suspect_round
+        return None if is_suspect and best.steps not in self._list_trusted_steps(job) else best.steps
 
     def _explain_late_pay(self, job: Job, account: str | None = None) -> str:
         """Return why the oldest held pay of an account, or of any account, is late. Return "" if it is not."""
         audits = self._audits.jobs.get(job.number)
         if audits is None or not job.payroll.steps.held:
             return ""
-        pending = (sample for sample in audits.samples if sample.outcome is Outcome.PENDING)
-        oldest = next((sample for sample in pending if account in (None, sample.worker)), None)
-        if oldest is None:
+        held = [entry for entry in audits.positions if entry.steps.held and account in (None, entry.worker)]
+        if not held:
             return ""
         wait = explain_held_pay(
             job,
-            [oldest],
+            min(held, key=lambda position: position.held_since),
             statuses=[stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)],
-            verdicts=self._database.progress.list_verdicts(job.id, oldest.number),
             contact_seconds=self._chain.network.contact_seconds,
         )
         return wait.text if wait is not None and wait.is_late else ""
@@ -276,39 +290,34 @@ class ViewReader:
             return Wait(explain_end(job, statuses))
         return self._stalls.explain(job, spec)
 
-    def _list_findings(self, job: Job) -> list[tuple[str, FindingMessage]]:
+    def _list_findings(self, job: Job) -> dict[Finding, Report | None]:
         findings = self._database.progress.list_findings(job.id, _MAX_ROWS)
-        return [(verifier, finding) for verifier, finding in findings if job.has_lease(finding.accused)]
+        return {finding: report for finding, report in findings.items() if job.has_lease(finding.accused)}
 
     def _list_accusations(self, job: Job) -> list[Accusation]:
         """Return the job's findings, each with its case if it has one, and then the cases without a finding."""
-        findings = self._list_findings(job)
-        cases = self._history.list_cases(job.id)
-        accusations = [
-            self._accusation_from_finding(job, finding, verifier, number=number, cases=cases)
-            for number, (verifier, finding) in enumerate(findings, start=1)
-        ]
-        explained = {accusation.id for accusation in accusations}
-        return accusations + [_accusation_from_case(row, None) for row in cases if row.case.id not in explained]
+        cases = {row.case.report: row for row in self._history.list_cases(job.id)}
+        accusations = []
+        for number, (finding, report) in enumerate(self._list_findings(job).items(), start=1):
+            if report in cases:
+                accusations.append(_accusation_from_case(cases.pop(report), finding))
+            else:
+                accusations.append(self._accusation_from_finding(job, finding, number=number))
+        return accusations + [_accusation_from_case(row, None) for row in cases.values()]
 
-    def _accusation_from_finding(
-        self, job: Job, finding: FindingMessage, verifier: str, *, number: int, cases: Sequence[JobCase]
-    ) -> Accusation:
-        for row in cases:
-            if case_matches_finding(row.case, finding, verifier):
-                return _accusation_from_case(row, finding)
+    def _accusation_from_finding(self, job: Job, finding: Finding, *, number: int) -> Accusation:
         return Accusation(
             id=f"{job.number}-{number}",
             accused=finding.accused,
             worker=self._history.get_worker(job.id, finding.accused)
             or self._chain.market.get_lease(job.id, finding.accused, block=job.block).worker,
-            reporter=verifier,
+            reporter=job.terms.verifier,
             finding=finding,
             case=None,
         )
 
 
-def _accusation_from_case(row: JobCase, finding: FindingMessage | None) -> Accusation:
+def _accusation_from_case(row: JobCase, finding: Finding | None) -> Accusation:
     report = row.case.report
     return Accusation(
         id=row.case.id,

@@ -8,14 +8,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from threading import Lock
 from typing import Final
 
 from cachetools import LRUCache, cached
 from fastapi import HTTPException
 
-from sentinel_market.coordinator.page.reader import MAX_EVALUATIONS, ViewReader
-from sentinel_market.coordinator.page.views.job import describe_coverage, list_terms, list_training_settings
+from sentinel_market.coordinator.page.reader import ViewReader
+from sentinel_market.coordinator.page.views.job import (
+    JobDetailView,
+    JobSummary,
+    describe_coverage,
+    list_terms,
+    list_training_settings,
+)
 from sentinel_market.coordinator.page.views.market import build_leaderboard
 from sentinel_market.coordinator.page.views.needs import NEEDS_NOTE, list_needs
 from sentinel_market.coordinator.page.views.run import (
@@ -34,7 +41,8 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import GENERATION_PROMPTS
-from sentinel_market.protocol.pool import BACKER_LIMITS, Pool, describe_architecture
+from sentinel_market.protocol.pool import Pool, describe_architecture, list_backer_limits
+from sentinel_market.protocol.verdict import judge_run
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import shorten
@@ -51,6 +59,23 @@ class RunReader(ViewReader):
 
     _listed: Sequence[int] = ()
     _unswept: Sequence[int] = ()
+
+    def read_job(self, number: int) -> JobDetailView:
+        """Return the view of a job. A pool's successor inherits the false updates of the model that it continues."""
+        view = super().read_job(number)
+        if view.pool is None:
+            return view
+        pool_number, _ = view.pool
+        jobs = [job for job in self._chain.pools.get_pool(pool_number).jobs if job.number <= number]
+        if len(jobs) < 2 or jobs[-1].number != number:
+            return view
+        tainting = self._list_tainting_jobs(jobs, self._place_jobs(jobs))
+        doubts = list(view.doubts)
+        for job in tainting:
+            sentences = self._describe_doubts(job, self._history.get_spec(job.id), self._list_points(job))
+            doubts += [f"In the earlier job {job.number}: {sentence}" for sentence in sentences]
+        verdict = judge_run(view.verdict, sum(job.payroll.false_updates for job in tainting))
+        return replace(view, summary=_inherit_taint(view.summary, tainting), verdict=verdict, doubts=doubts)
 
     def read_runs(self) -> list[RunSummary]:
         """Return the open or recently ended runs with the most pledged money.
@@ -83,7 +108,7 @@ class RunReader(ViewReader):
             raise HTTPException(404, "there is no pool with this number") from None
         jobs = _list_jobs(pool)
         job = jobs[-1] if jobs else None
-        terms = job.terms if job else pool.terms  # A successor can have other verifiers, or another stake.
+        terms = job.terms if job else pool.terms  # A successor can have another verifier, or another stake.
         network = chain.network
         spec, _, problem = self._read_opening(pool)
         prices = []
@@ -93,15 +118,14 @@ class RunReader(ViewReader):
             )
         leaders = self._sum_leaders(jobs)
         rows = self._place_jobs(jobs)
-        start_fees = show_amount(terms.start_fee * len(terms.verifiers))
+        start_fee = show_amount(terms.start_fee)
         return RunDetailView(
             summary=self._summarize_run(pool, rows),
             organizer=pool.organizer,
             missing=brief_amount(pool.missing, is_needed=True),
             min_pledge=brief_amount(pool.min_pledge, is_needed=True),
             terms=list_terms(terms),
-            verifiers=terms.verifiers,
-            threshold=terms.threshold,
+            verifier=terms.verifier,
             prices=[
                 PriceView(
                     name=price.name,
@@ -116,7 +140,10 @@ class RunReader(ViewReader):
             needs=self._list_needs(pool),
             needs_note=NEEDS_NOTE,
             generation=self._read_generation(jobs, rows),
-            limits=(*BACKER_LIMITS, f"Once a job is accepted, start fees of {start_fees} are never refunded."),
+            limits=(
+                *list_backer_limits(pool),
+                f"Once a job is accepted, a start fee of {start_fee} is never refunded.",
+            ),
             warnings=list_price_warnings(prices),
             chain=build_chain_view(network),
             waits_until=pool.continuing_ends_at or pool.posting_ends_at,
@@ -127,7 +154,7 @@ class RunReader(ViewReader):
             job=self.read_job(job.number) if job else None,
             workers=build_leaderboard(leaders),
             checkpoint=self._find_checkpoint(job) if job and any(row.kept_steps for row in rows) else None,
-            names=self._find_names([pool.organizer, *terms.verifiers, *(leader.account for leader in leaders)]),
+            names=self._find_names([pool.organizer, terms.verifier, *(leader.account for leader in leaders)]),
         )
 
     def _list_needs(self, pool: Pool) -> list[tuple[str, str]]:
@@ -137,17 +164,22 @@ class RunReader(ViewReader):
         job = pool.last_accepted  # A successor may have another stake.
         return list_needs(spec, job.terms if job else pool.terms, plan.proposal.worker)
 
+    def _list_tainting_jobs(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> list[Job]:
+        """Return the earlier jobs of which the last job's model has steps from a failed pay period or later."""
+        earlier = zip(jobs[:-1], rows[:-1], strict=True)
+        with_false_updates = [(job, row) for job, row in earlier if job.payroll.false_updates]
+        return [job for job, row in with_false_updates if row.kept_steps > self._list_trusted_steps(job)[-1]]
+
     def _read_generation(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> GenerationView | None:
         """Return the newest texts whose checkpoint no successor has discarded."""
         for job, row in zip(reversed(jobs), reversed(rows), strict=True):
             if not row.kept_steps and job is not jobs[-1]:
                 continue
-            newest = self._database.progress.get_newest_generation(job.id, max_steps=row.kept_steps)
-            if newest is not None:
-                verifier, message = newest
+            message = self._database.progress.get_newest_generation(job.id, max_steps=row.kept_steps)
+            if message is not None:
                 pairs = zip(GENERATION_PROMPTS, message.completions, strict=True)
                 texts = [TextView(prompt=prompt, completion=completion) for prompt, completion in pairs]
-                return GenerationView(job=job.number, steps=message.steps, verifier=verifier, texts=texts)
+                return GenerationView(job=job.number, steps=message.steps, verifier=job.terms.verifier, texts=texts)
         return None
 
     def _summarize_run(self, pool: Pool, rows: Sequence[RunJobView]) -> RunSummary:
@@ -155,7 +187,7 @@ class RunReader(ViewReader):
         jobs = _list_jobs(pool)
         job = jobs[-1] if jobs else None
         newest = rows[-1] if rows else None
-        points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS) if job else []
+        points = self._list_points(job) if job else []
         return RunSummary(
             number=pool.number,
             state=pool.state,
@@ -166,7 +198,7 @@ class RunReader(ViewReader):
             percent=100 * pool.pledged // pool.target,
             num_backers=pool.num_backers,
             closes_at=pool.closes_at,
-            job=newest.summary if newest else None,
+            job=_inherit_taint(newest.summary, self._list_tainting_jobs(jobs, rows)) if newest else None,
             trained_steps=newest.first_step + newest.kept_steps if newest else 0,
             planned_steps=newest.first_step + newest.summary.steps if newest else pool.terms.steps,
             loss=points[-1].loss if points else None,
@@ -225,8 +257,7 @@ class RunReader(ViewReader):
         validation = []
         for job in jobs:
             training.append(self._read_training_curve(job))
-            points = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
-            validation.append(self._thin_validation_curve(points))
+            validation.append(self._thin_validation_curve(self._list_points(job)))
         return join_curves(rows, training, validation)
 
     def _sum_leaders(self, jobs: Sequence[Job]) -> list[Leader]:
@@ -262,8 +293,12 @@ class RunReader(ViewReader):
         if spec.version != PROTOCOL_VERSION:
             return spec, plan, f"this network no longer trains jobs of protocol version {spec.version}"
         if pool_needs_judges(spec) and not all(map(self._chain.network.slashes_in, spec.classes)):
-            return spec, plan, "the verifiers would refuse it, because this network does not slash in its compute class"
+            return spec, plan, "the verifier would refuse it, because this network does not slash in its compute class"
         return spec, plan, ""
+
+
+def _inherit_taint(summary: JobSummary, tainting_jobs: Sequence[Job]) -> JobSummary:
+    return replace(summary, state="tainted") if tainting_jobs and summary.state == "finished" else summary
 
 
 def _list_jobs(pool: Pool) -> tuple[Job, ...]:

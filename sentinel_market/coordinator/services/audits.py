@@ -1,8 +1,8 @@
 """Count each verifier's owed and proven audits, for the page, the metrics and `sentinel network reports`.
 
 A background task reads the new records from the event index, and the new proofs from the feeds, which take only valid
-proofs. It also reads a swarm's samples from the chain, and counts the reports without a ruling. Requests just read its
-results, so visitors cause no counting.
+proofs. It also reads the workers' positions from the chain, and counts the reports without a ruling. Requests just read
+its results, so visitors cause no counting.
 
 The counts are only in memory, so a restart or a reorganization just counts again, and coordinators need no leader.
 """
@@ -23,7 +23,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.history import AuditTotals, Round
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage
-from sentinel_market.protocol.settlement import Payroll, Sample
+from sentinel_market.protocol.settlement import Position
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
@@ -44,21 +44,23 @@ class JobAudits:
     """The audits of one job.
 
     Attributes:
+        verifier: The account of the job's verifier.
         newest_round: The last round in the ledger.
-        position: The ledger has the proofs up to this position of the feed.
-        tallies: One for each verifier. There are none until the stored proofs have been read.
-        replayed_steps: The result of `count_replayed_steps`, which is counted with the tallies.
-        samples: A swarm's samples, which were read when the job had this `payroll`.
+        feed_position: The ledger has the proofs up to this position of the feed.
+        tally: It is None until the stored proofs have been read.
+        replayed_steps: The result of `count_replayed_steps`, which is counted with the tally.
+        positions: The workers' positions at the block of `read_job`.
         unruled_reports: The number of reports without a ruling.
     """
 
+    verifier: str
     ledger: AuditLedger
     newest_round: Round | None = None
-    position: int = 0
-    tallies: Sequence[AuditTally] = ()
+    feed_position: int = 0
+    tally: AuditTally | None = None
     replayed_steps: int | None = None
-    samples: Sequence[Sample] = ()
-    payroll: Payroll | None = None
+    positions: Sequence[Position] = ()
+    read_job: Job | None = None
     unruled_reports: int = 0
 
 
@@ -82,9 +84,7 @@ class AuditService:
     def sum_audits(self, verifier: str) -> AuditTotals:
         """Return a verifier's totals over the recent jobs."""
         jobs = list(self.jobs.values())  # The background task may add a job meanwhile.
-        tallies = []
-        for audits in jobs:
-            tallies += [tally for tally in audits.tallies if tally.verifier == verifier]
+        tallies = [audits.tally for audits in jobs if audits.tally and audits.verifier == verifier]
         return AuditTotals(
             owed=sum(tally.owed for tally in tallies),
             proven=sum(tally.proven for tally in tallies),
@@ -113,9 +113,14 @@ class AuditService:
         spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
         if spec is None or spec.version != PROTOCOL_VERSION:  # No verifier serves such a job.
             return
-        empty = JobAudits(AuditLedger(job.id, spec, job.terms.verifiers, job.terms.threshold))
-        audits = self.jobs.setdefault(job.number, empty)
+        audits = self.jobs.setdefault(job.number, JobAudits(job.terms.verifier, AuditLedger(job.id, spec)))
         audits.unruled_reports = len(self._history.list_unruled_reports(job.id))
+
+        # A proof is sent before its settlement, so the positions are read first.
+        if audits.read_job is None or audits.read_job.payroll != job.payroll:
+            current = self._chain.market.get_job(job.id)  # The node may have forgotten the state at the indexed block.
+            audits.positions = self._chain.market.list_job_positions(current)
+            audits.read_job = current
 
         known = audits.newest_round
         rounds = self._history.list_rounds(job.id, limit=_NEWEST_ROUNDS if known else None)
@@ -128,19 +133,15 @@ class AuditService:
             audits.ledger.add_record(entry)
             audits.newest_round = entry
 
-        # A proof is sent before its settlement, so the samples are read first.
-        if job.payroll.num_samples and job.payroll != audits.payroll:
-            market = self._chain.market
-            current = market.get_job(job.id)  # The node may have forgotten the state at the indexed block.
-            audits.samples = market.list_samples(current)
-            audits.payroll = current.payroll
-
-        page = self._database.messages.read_page(job.id, audits.position, PROOFS_TOPIC)
+        page = self._database.messages.read_page(job.id, audits.feed_position, PROOFS_TOPIC)
         for text, _ in page.envelopes:
             proof = AuditMessage.model_validate_json(text)
             audits.ledger.add_proof(proof, open_proof(proof))
-        audits.position = page.position
-        if not page.more:
+        audits.feed_position = page.position
+        # The index may still lack the record of an update whose pass the positions count.
+        num_records = audits.newest_round.number + 1 if audits.newest_round else 0
+        if not page.more and num_records >= audits.read_job.rounds:
             audits.replayed_steps = audits.ledger.count_replayed_steps()
+            passes = {position.worker: position.passes for position in audits.positions}
             accounts = self._history.list_workers(job.id)
-            audits.tallies = audits.ledger.tally(audits.samples, accounts, due_records=count_due_records(spec, job))
+            audits.tally = audits.ledger.tally(passes, accounts, due_records=count_due_records(job))

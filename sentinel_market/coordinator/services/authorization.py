@@ -23,14 +23,13 @@ from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import (
     AuditMessage,
-    FindingMessage,
+    Finding,
     Message,
     ReportMessage,
+    RoundMessage,
     RulingMessage,
-    SettlementMessage,
     Signed,
     StepMessage,
-    VoteMessage,
     WorkerMessage,
 )
 from sentinel_market.protocol.status import Status
@@ -73,11 +72,11 @@ class Authorizer:
         return job
 
     async def require_status_author(self, job: Job, token: AccessToken, status: Status) -> Job:
-        """Require that a status is the sender's own, as one of the job's verifiers or as a worker."""
+        """Require that a status is the sender's own, as the job's verifier or as a worker."""
 
         async def is_author(job: Job, max_age: float | None) -> bool:
             if status.role == "verifier":
-                return token.account in job.terms.verifiers and await self._is_verifier(token, max_age)
+                return token.account == job.terms.verifier and await self._is_verifier(token, max_age)
             if any((holder.key, holder.worker) == (token.signer, token.account) for holder in job.holders.values()):
                 return True
             if await self._is_staker(token, max_age):
@@ -106,7 +105,7 @@ class Authorizer:
             raise HTTPException(403, f"a verifier that job {job.number} does not name may post only rulings")
         _, author = await self._require(
             job,
-            lambda job, max_age: self._find_author(job, signed, sender, max_age),
+            lambda job, max_age: self._find_author(job, signed, max_age),
             f"the key {signed.signer} may not sign this {message.kind} message of job {job.number}",
         )
         return author
@@ -166,7 +165,7 @@ class Authorizer:
         """Return the token's party. If it has several roles, the one with the larger storage limit counts."""
         key = token.signer
         account = token.account
-        if account in job.terms.verifiers and await self._is_verifier(token, max_age):
+        if account == job.terms.verifier and await self._is_verifier(token, max_age):
             return Party(Role.VERIFIER, account)
         if count_slots(job, key):
             return Party(Role.WORKER, key)
@@ -190,29 +189,19 @@ class Authorizer:
             return Party(Role.READER, key)
         return None
 
-    async def _find_author(
-        self, job: Job, signed: Signed[Message], sender: Party, max_age: float | None
-    ) -> Party | None:
+    async def _find_author(self, job: Job, signed: Signed[Message], max_age: float | None) -> Party | None:
         """Return the signer as a party, or None if it does not have the role that this kind of message requires."""
         message = signed.message
         if isinstance(message, WorkerMessage):
             lease = await self._get_lease(job, message.worker)
             is_author = lease is not None and lease.key == signed.signer
             return Party(Role.WORKER, signed.signer) if is_author else None
-        role = Role.VERIFIER
-        # An account can register anybody's key as its hot key, so several accounts may match. The sender is preferred.
-        accounts = sorted(job.terms.verifiers, key=lambda account: account != sender.address)
+        author = Party(Role.VERIFIER, job.terms.verifier)
         if isinstance(message, RulingMessage):
-            role = Role.JUDGE
-            accounts = [message.verifier]
-        elif isinstance(message, ReportMessage):
-            accounts = [account for account in accounts if account == message.report.reporter]
-        elif isinstance(message, AuditMessage):
-            accounts = [account for account in accounts if account == message.verifier]
-        for account in accounts:
-            if await self._is_verifier(AccessToken(signed.signer, account), max_age):
-                return Party(role, account)
-        return None
+            author = Party(Role.JUDGE, message.verifier)
+        elif _names_other_verifier(message, job):
+            return None
+        return author if await self._is_verifier(AccessToken(signed.signer, author.address), max_age) else None
 
     async def _is_verifier(self, token: AccessToken, max_age: float | None) -> bool:
         is_admitted = token.account in await self._chain.list_verifiers(max_age)
@@ -266,17 +255,25 @@ def count_slots(job: Job, key: str) -> int:
     return sum(holder.key == key for holder in job.holders.values())
 
 
+def _names_other_verifier(message: Message, job: Job) -> bool:
+    """Return whether a report or a proof is in the name of another account than the job's verifier."""
+    if isinstance(message, ReportMessage):
+        return message.report.reporter != job.terms.verifier
+    return isinstance(message, AuditMessage) and message.verifier != job.terms.verifier
+
+
 def _fits_job(message: Message, job: Job) -> bool:
     """Return whether the message names this job, and only replicas and steps that the job has."""
     if message.job != job.id:
         return False
-    if isinstance(message, StepMessage | FindingMessage):
-        return message.replica < job.terms.replicas and message.cursor <= job.terms.steps
-    if isinstance(message, VoteMessage):
-        return message.record.job == job.id
+    if isinstance(message, StepMessage):
+        return _has_step(job, message)
+    if isinstance(message, RoundMessage):
+        return message.record.job == job.id and all(_has_step(job, finding) for finding in message.findings)
     if isinstance(message, ReportMessage):
-        return message.report.job == job.id
-    if isinstance(message, SettlementMessage):
-        # The sample's number is not checked, because the cached job may be older than the sample.
-        return message.settlement.job == job.id and job.terms.round_kind.holds_pay
+        return message.report.job == job.id and _has_step(job, message.finding)
     return True
+
+
+def _has_step(job: Job, step: StepMessage | Finding) -> bool:
+    return step.replica < job.terms.replicas and step.cursor <= job.terms.steps

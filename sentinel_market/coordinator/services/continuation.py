@@ -5,7 +5,7 @@ job. The checkpoint must also be paid for, or be an input of that job. Otherwise
 everything, could pass unpaid work to a job of its own.
 
 An unaccepted job has paid nothing, so the copy waits for the acceptance. Until it is complete, the job's parties
-download the checkpoint from the earlier job's storage, which lets verifiers check it before they accept.
+download the checkpoint from the earlier job's storage, which lets the verifier check it before it accepts.
 """
 
 from __future__ import annotations

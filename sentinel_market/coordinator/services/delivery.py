@@ -1,6 +1,6 @@
 """Decide who may download a blob: payment comes before delivery.
 
-The job's verifiers read everything, and each party reads its own uploads. Besides that,
+The job's verifier reads everything, and each party reads its own uploads. Besides that,
 
 - the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for.
   A swarm's merged updates are among them as soon as a record names their manifest;
@@ -56,7 +56,7 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
             await coordinator.authorizer.require_judge_or_owner(access.token)
             return
     raise HTTPException(
-        403, f"only its author and the job's verifiers may read the blob {digest[:16]} until a record has paid for it"
+        403, f"only its author and the job's verifier may read the blob {digest[:16]} until a record has paid for it"
     )
 
 

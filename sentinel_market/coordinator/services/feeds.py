@@ -30,13 +30,11 @@ from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     AuditMessage,
     Envelope,
-    FindingMessage,
     Message,
     ReportMessage,
-    SettlementMessage,
+    RoundMessage,
     TensorMessage,
     UpdateMessage,
-    VoteMessage,
     find_topic,
     open_envelope,
 )
@@ -109,7 +107,7 @@ class FeedService:
             # A message that is already in the feed may be posted again, even if its blobs have been deleted since.
             if not await asyncio.to_thread(self._database.messages.exists, signed):
                 raise HTTPException(409, f"the message names the blob {digest}; its author must upload that first")
-        if _is_needed_for_settlement(message):
+        if _has_separate_quota(message):
             author = Party(Role.JUDGE, author.address)  # Use the separate quota, since the usual one may be full.
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
@@ -123,13 +121,13 @@ class FeedService:
         try:
             await self._authorizer.require_author(access.job, open_proof(proof), sender=access.party)
         except HTTPException as error:
-            # Answer with 422. After 403, a verifier would keep retrying the proof, and never send its later votes.
+            # Answer with 422. After 403, a verifier would keep retrying the proof, and never send its later messages.
             raise MalformedError(error.detail) from None
 
     async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:
         if await self._blobs.get_size(job_id, digest) is None:
             return False
-        if author.role is Role.VERIFIER:  # A verifier may download every blob anyway.
+        if author.role is Role.VERIFIER:  # The verifier may download every blob anyway.
             return True
         # The author must have uploaded the blob. Otherwise a worker could sign its predecessor's unpaid updates as its
         # own, and the pay would unlock their download.
@@ -237,10 +235,11 @@ class FeedService:
         self.wake()
 
 
-def _is_needed_for_settlement(message: Message) -> bool:
-    if isinstance(message, VoteMessage):
+def _has_separate_quota(message: Message) -> bool:
+    """Return whether the job's end or a slash waits for a message, so that a full quota must not hold it up."""
+    if isinstance(message, RoundMessage):
         return message.record.last or message.failure is not None
-    return isinstance(message, SettlementMessage | FindingMessage | ReportMessage)
+    return isinstance(message, ReportMessage)
 
 
 def _count_content_bytes(message: NewMessage) -> int:

@@ -1,6 +1,9 @@
 """Look up the job of a request, authorize its sender, and keep the job's state in memory.
 
 The routes in `api/jobs.py` call `JobService.authorize`, and pass the resulting `JobAccess` to the other services.
+
+Its job comes from a cache, and clients give up after some refusals. So the routes pass each error to
+`JobService.confirm_refusal`, and no refusal rests on a state of the job that the chain has left behind.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ from sentinel_market.utils.errors import SpecError
 
 _LOOKUP_INTERVAL_SECONDS: Final = 0.2
 _MAX_WAITING_LOOKUPS: Final = 10
+_FINAL_STATUSES: Final = (402, 403, 410, 413, 422)
+"""The refusals after which a client may not send its request again."""
 
 
 @dataclass(kw_only=True)
@@ -140,6 +145,19 @@ class JobService:
         job, party = await self._authorizer.require_party(await self.find_job(job_id), token, roles)
         return JobAccess(job=job, token=token, party=party, state=await self.load_state(job))
 
+    async def confirm_refusal(self, job: Job, error: HTTPException | StorageLimitError) -> None:
+        """Check that a final refusal of a request was decided on the current state of its job.
+
+        Raises:
+            HTTPException: Roles or quotas may have changed, so the client must repeat the request (503).
+            ChainUnavailableError: The current state is not known.
+        """
+        if isinstance(error, HTTPException) and error.status_code not in _FINAL_STATUSES:
+            return
+        current = await self._chain.get_job(job.id, FRESH)
+        if current is None or not _has_same_rights(job, current):
+            raise HTTPException(503, f"job {job.number} has just changed on the chain; send this again")
+
     def kept_until(self, job: Job) -> int:
         """Return the block time at which a job's retention ends. Its feed and evidence stay while any pay is held."""
         if not job.is_accepted:
@@ -148,9 +166,15 @@ class JobService:
 
     async def has_expired(self, job: Job) -> bool:
         """Return whether even a job's file and feed can go. A pool's receipt needs those of all its jobs."""
+        if not await self._is_past_retention(job, max_age=None):
+            return False
+        # The answer is final, and the owner's decision on frozen pay may just have extended the retention.
+        return await self._is_past_retention(await self._chain.get_job(job.id, FRESH) or job, max_age=FRESH)
+
+    async def _is_past_retention(self, job: Job, *, max_age: float | None) -> bool:
         if job.time < self.kept_until(job) or not job.is_settled:
             return False
-        pool = await self._chain.get_pool(job, max_age=None) if job.is_accepted else None
+        pool = await self._chain.get_pool(job, max_age) if job.is_accepted else None
         last = pool.last_accepted if pool else None
         return last is None or job.time >= self.kept_until(last)
 
@@ -195,8 +219,7 @@ class JobService:
             settings=self._settings,
             is_accepted=access.job.is_accepted,
             num_slots=max(1, num_slots),
-            num_takeovers=sum(slot.newest.id.lease - 1 for slot in access.job.slots if slot.newest is not None),
-            num_samples=access.job.payroll.num_samples,
+            num_takeovers=_count_takeovers(access.job),
         )
 
     async def check_file(self, job: Job, data: bytes) -> JobSpec | None:
@@ -211,11 +234,11 @@ class JobService:
         spec = parse_stored_job_file(data, job.terms)
         if spec is not None:
             pool = await self._chain.get_pool(job)
-            # A successor cannot raise its pool's fee, and its verifiers accept only the run that this fee was for.
+            # A successor cannot raise its pool's fee, and its verifier accepts only the run that this fee was for.
             if pool is None or pool.terms.job_file == job.terms.job_file:
                 self._require_storage_fee(job, spec)
             if not job.is_accepted:
-                excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps, uploads_start=False)
+                excess = find_storage_excess(spec, self._settings.caps, uploads_start=False)
                 if excess:
                     raise StorageLimitError("; ".join(excess))
         return spec
@@ -234,7 +257,7 @@ class JobService:
     def _require_storage_fee(self, job: Job, spec: JobSpec) -> None:
         terms = job.terms
         price = self._chain.client.network.storage_price
-        fee = storage_fee(spec, len(terms.verifiers), terms.deadline - job.posted_at, price)
+        fee = storage_fee(spec, terms.deadline - job.posted_at, price)
         if terms.storage_fee < fee:
             raise HTTPException(
                 402,
@@ -275,6 +298,17 @@ class JobService:
             raise HTTPException(429, "too many requests name unknown jobs; try again later")
         self._next_lookup_at = time.monotonic() + delay + _LOOKUP_INTERVAL_SECONDS
         await asyncio.sleep(delay)
+
+
+def _has_same_rights(job: Job, other: Job) -> bool:
+    """Return whether two states of a job give each party the same role and the same quotas."""
+    if (job.is_accepted, job.has_ended) != (other.is_accepted, other.has_ended):
+        return False
+    return job.holders.keys() == other.holders.keys() and _count_takeovers(job) == _count_takeovers(other)
+
+
+def _count_takeovers(job: Job) -> int:
+    return sum(slot.newest.id.lease - 1 for slot in job.slots if slot.newest is not None)
 
 
 def parse_stored_job_file(file: bytes | None, terms: Terms) -> JobSpec | None:

@@ -15,7 +15,7 @@
   never arrived, the updates that lead to it are kept for those 30 days.
 - A checkpoint that `save_steps` keeps stays as long as the best one, and so does the tokenizer of a pool's job.
 - The files and the feeds of a pool's earlier jobs stay as long as those of its last job.
-- In a swarm, these periods count from the newest settlement if that is later than the job's end. Held pay has no
+- These periods count from the newest settlement if that is later than the job's end. Held pay has no
   deadline, so the feed, the statuses and the evidence stay until none is left. All other blobs expire as usual.
 
 All other times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice,
@@ -55,14 +55,13 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, stage_topic
 from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS
 from sentinel_market.protocol.rounds import is_saved, plan_round
-from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import MalformedError
 
 log = logging.getLogger(__name__)
 
 _JOB_READS_PER_SECOND: Final = 10
 _MAX_VALIDATION_LOSSES: Final = 10_000
-"""The most validation losses that are read per verifier, which bounds the cost of spam."""
+"""The most validation losses that are read for a job, which bounds the cost of spam."""
 _SWEEP_SECONDS: Final = 3600
 """Ended jobs are checked this often. A blob younger than this stays, because a message that needs it may still come."""
 _MAX_HEADER_BYTES: Final = 1 << 19
@@ -185,7 +184,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
                 earlier = islice(coordinator.chain.client.market.iter_records(confirmed), age, None)
                 merges = (other.checkpoint for other in earlier if other.work)
                 _delete_before(coordinator, confirmed, record, recent=set(islice(merges, num_recent)))
-                pruning.base = coordinator.chain.domain.record_digest(record)
+                pruning.base = record.digest()
                 pruning.steps = record.total_steps
                 pruning.rounds = confirmed.rounds - age
                 return
@@ -195,7 +194,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
 
 
 def _find_due_steps(spec: JobSpec, job: Job, pruning: _Pruning) -> int:
-    """Return the earliest step at which the verifiers upload their next checkpoint."""
+    """Return the earliest step at which the verifier uploads its next checkpoint."""
     if spec.round_kind.checkpoints_by_rounds and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
         return pruning.steps + 1
     interval = spec.rounds.checkpoint_steps
@@ -310,7 +309,7 @@ async def _keeps_inputs(coordinator: Coordinator, job: Job) -> bool:
 
 
 def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str, keeps_inputs: bool) -> None:
-    """Delete all blobs of a job but its results, its recent inputs, and what its held pay may need."""
+    """Delete all blobs of a job but its results, its recent inputs, and the evidence while pay is held."""
     database = coordinator.database
     digests = set(database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
     if job.time < coordinator.jobs.kept_until(job):
@@ -318,10 +317,7 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str,
     if keeps_inputs:
         digests -= list_inputs(coordinator, job)
     if not job.is_settled:
-        indexes = database.messages.list_indexes(job.id, ["finding", "report"])
-        digests -= expand_indexes(coordinator, job.id, indexes)
-        digests -= set(database.blobs.list_evidence(job.id))
-        digests.discard(last_checkpoint)  # A repeated last vote names this manifest.
+        digests -= expand_indexes(coordinator, job.id, database.messages.list_indexes(job.id, ["report"]))
     _delete_blobs(coordinator, job.id, list(digests))
 
 
@@ -329,7 +325,7 @@ def _list_results(coordinator: Coordinator, job: Job, last_checkpoint: str, *, d
     """Return a job's last checkpoint, its best and saved ones, and its tokenizer. `digests` are its stored blobs."""
     kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
-        # The job has ended without its verifiers, so its result has to be rebuilt.
+        # The job has ended without its verifier, so its result has to be rebuilt.
         kept.update(_select_blobs(coordinator, job.id, digests, _is_needed_for_rebuild))
     spec = coordinator.jobs.states[job.id].spec
     if spec and spec.tokenizer:
@@ -350,7 +346,7 @@ def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
         records = coordinator.chain.client.market.iter_records(job, after=state.saved_until)
         state.saved_checkpoints |= {record.checkpoint for record in records if is_saved(state.spec, record)}
         state.saved_until = job.newest_record
-    points = coordinator.database.progress.list_validation_points(job, _MAX_VALIDATION_LOSSES)
+    points = coordinator.database.progress.list_validation_points(job.id, _MAX_VALIDATION_LOSSES)
     trained = [point for point in points if point.steps > 0]
     kept = set(state.saved_checkpoints)
     # Another job may start from a checkpoint that is not copied yet.
@@ -374,7 +370,7 @@ def evict_abandoned_uploads(coordinator: Coordinator, access: JobAccess, current
 
 
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:
-    """Delete the blobs of the former worker that stores the most, unless the submitter or a verifier has named them.
+    """Delete the blobs of the former worker that stores the most, unless the submitter or the verifier has named them.
 
     This is for a job whose workers have together used up their space, which honest workers never do. Without
     eviction, a stranger could stop the job by claiming a slot with one key after another, and uploading junk.
@@ -398,37 +394,20 @@ def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collect
     _delete_blobs(coordinator, job.id, list(largest))
 
 
-def evict_evidence(coordinator: Coordinator, access: JobAccess) -> bool:
-    """Delete the oldest false step in a verifier's full quota of evidence, and return whether one could go.
+def evict_evidence(coordinator: Coordinator, job_id: str) -> bool:
+    """Delete the oldest false step in the verifier's full quota of evidence, and return whether one could go.
 
-    The step of a pending sample always stays, because the other verifiers could release the pay without it. The step
-    of a report that awaits its ruling goes last.
+    The steps of reports that await their ruling go last.
     """
-    job = access.job
-    market = coordinator.chain.client.market
-    samples = market.list_samples(market.get_job(job.id))  # The cached job may lack the newest settlements.
-    settled = {sample.number for sample in samples if sample.outcome is not Outcome.PENDING}
-    unruled = {report.evidence for report in coordinator.history.list_unruled_reports(job.id)}
-    false_steps = []
-    pending = set()
-    awaited = set()
-    for _, finding in coordinator.database.progress.list_findings(job.id, limit=None):
-        if finding.recorded is not None:
-            false_steps.append(finding.recorded.tensors)
-            if finding.recorded.sample not in settled:
-                pending.add(finding.recorded.tensors)
-        if finding.evidence is not None:
-            data = coordinator.blobs.store.read_prefix(job.id, finding.evidence, MAX_INDEX_BYTES)
-            with contextlib.suppress(MalformedError):
-                tensors = EvidenceIndex.from_bytes(data).false_step.tensors
-                false_steps.append(tensors)
-                if finding.evidence in unruled:
-                    awaited.add(tensors)
-    payers = coordinator.database.blobs.list_evidence(job.id)
-    for digest in sorted(false_steps, key=lambda digest: digest in awaited):
-        if payers.get(digest) == access.party.address and digest not in pending:
-            _delete_blobs(coordinator, job.id, [digest])
-            return True
+    unruled = coordinator.history.list_unruled_reports(job_id)
+    charged = coordinator.database.blobs.list_evidence(job_id)
+    for report in sorted(coordinator.database.progress.list_reports(job_id), key=lambda report: report in unruled):
+        data = coordinator.blobs.store.read_prefix(job_id, report.evidence, MAX_INDEX_BYTES)
+        with contextlib.suppress(MalformedError):
+            tensors = EvidenceIndex.from_bytes(data).false_step.tensors
+            if tensors in charged:
+                _delete_blobs(coordinator, job_id, [tensors])
+                return True
     return False
 
 

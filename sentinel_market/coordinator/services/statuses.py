@@ -1,4 +1,4 @@
-"""Store and serve the statuses of a job's workers and verifiers. `api/jobs.py` uses it.
+"""Store and serve the statuses of a job's workers and its verifier. `api/jobs.py` uses it.
 
 Every participant renews its status and reads the others several times in `contact_seconds`. So a renewal is one
 UPDATE, and reads come from memory, which notifications keep current.
@@ -41,7 +41,7 @@ class StatusService:
         return JobStatuses(statuses=tuple(select_for_worker(job, everyone.statuses, key)))
 
     async def read(self, job: Job, state: JobState) -> JobStatuses:
-        """Return the statuses of a job, without those of removed verifiers."""
+        """Return the statuses of a job, without that of a removed verifier."""
         admitted = await self._chain.list_verifiers()
         async with state.statuses_lock:
             if not (state.has_statuses and self._database.engine.sees_all_writes):

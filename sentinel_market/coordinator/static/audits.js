@@ -21,20 +21,22 @@ const auditsTable = (rows, ...moreColumns) =>
     ],
   });
 
-/** Return a warning for each of a job's verifiers whose proofs are overdue. */
-export function overdueNotices({ tallies }) {
-  const warn = ({ verifier, overdue }) =>
-    notice("bad", [
-      "Verifier ",
-      accountLink(verifier),
-      ` has ${plural(overdue, "overdue audit")}. Nothing proves that it has replayed those steps.`,
-    ]);
-  return tallies.filter((tally) => tally.overdue > 0).map(warn);
-}
+/** Return a warning if the proofs of a job's verifier are overdue. */
+export const overdueNotice = ({ verifier, tally }) =>
+  tally?.overdue > 0 &&
+  notice("bad", [
+    "Verifier ",
+    accountLink(verifier),
+    ` has ${plural(tally.overdue, "overdue audit")}. Nothing proves that it has replayed those steps.`,
+  ]);
 
-export const talliesCard = ({ tallies }) =>
-  tallies.length > 0 &&
-  card("Verifiers' audits", { hint: HINT }, auditsTable(tallies, countColumn("Not due yet", "pending")));
+export const tallyCard = ({ verifier, tally }) =>
+  tally &&
+  card(
+    "The verifier's audits",
+    { hint: HINT },
+    auditsTable([{ verifier, ...tally }], countColumn("Not due yet", "pending")),
+  );
 
 export function totalsCard({ audits }) {
   const rows = Object.entries(audits).map(([verifier, totals]) => ({ verifier, ...totals }));

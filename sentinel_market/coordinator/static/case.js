@@ -50,10 +50,12 @@ function auditCard({ audit, ema }) {
 const rulingCard = (view) =>
   card(
     "Ruling",
-    { hint: "Other admitted verifiers replay a reported step, and must get the reporter's result bit for bit." },
+    {
+      hint: "A judge, which is another admitted verifier, replays a reported step, and must get the reporter's result bit for bit.",
+    },
     paragraphs(
       view.ruling,
-      "This verifier has not reported the worker. A false step is reported only if its worker has passed an audit before, and on a GPU only if the operator has turned slashing on for its compute class.",
+      "The verifier has not reported the worker. A false step is reported only if its worker has passed an audit before, and on a GPU only if the operator has turned slashing on for its compute class.",
     ),
   );
 

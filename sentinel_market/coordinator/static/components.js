@@ -6,7 +6,18 @@ import { capitalize, formatCount, formatDuration } from "./format.js";
 const TONES = {
   good: ["training", "running", "finished", "available", "online"],
   accent: ["funding", "full", "verifier", "owner", "busy", "joining"],
-  warn: ["unaccepted", "waiting", "closing", "interrupted", "settling", "vacant", "open", "refused", "undecided"],
+  warn: [
+    "unaccepted",
+    "waiting",
+    "closing",
+    "interrupted",
+    "settling",
+    "tainted",
+    "vacant",
+    "open",
+    "refused",
+    "undecided",
+  ],
   bad: ["stalled", "damaged", "failed", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";

@@ -11,7 +11,6 @@ const METRIC_NAMES = new Map([
   ["cosine", "cosine with the tensor received"],
   ["token_cosine", "token cosine"],
   ["target_cosine", "target cosine"],
-  ["own_rows_cosine", "cosine with the gradient of its own rows"],
 ]);
 
 export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric);

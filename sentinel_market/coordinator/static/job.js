@@ -1,6 +1,6 @@
 // A job: its loss and its throughput, its verification, its workers, and its event log.
 
-import { overdueNotices, talliesCard } from "./audits.js";
+import { overdueNotice, tallyCard } from "./audits.js";
 import { chart } from "./chart.js";
 import { element } from "./dom.js";
 import {
@@ -43,8 +43,7 @@ import { isSwarm, swarmCard } from "./swarm.js";
 const SHOWN_EVENTS = 8;
 
 // A worker can claim a loss of any size.
-export const formatMetric = (value) =>
-  value >= 0.01 && value < 1000 ? value.toFixed(3) : formatFigure(value);
+export const formatMetric = (value) => (value >= 0.01 && value < 1000 ? value.toFixed(3) : formatFigure(value));
 
 export function renderJob([job], choices) {
   const { summary } = job;
@@ -63,7 +62,7 @@ export function renderJob([job], choices) {
     isSwarm(job) && payCard("Workers' pay", job.pay),
     distanceCard(job, choices),
     isSwarm(job) ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
-    talliesCard(job),
+    tallyCard(job),
     !isSwarm(job) && workersCard(job),
     eventsCard(job, choices),
   ];
@@ -74,7 +73,7 @@ export function renderJob([job], choices) {
       pageHead({ trail, title: jobTitle(summary), badges: badge(summary.state), subtitle }),
       notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
       payNotices(job),
-      overdueNotices(job),
+      overdueNotice(job),
       keyFigures(
         [stepsTitle, formatSteps(summary), [progressBar(summary), describeReplays(job)]],
         curveFigure(job),
@@ -97,7 +96,7 @@ function describeReplays({ replayed_steps: replayed, summary, grid }) {
   if (replayed === null || !summary.recorded_steps) return null;
   const share = replayed / (summary.recorded_steps * grid[0].length);
   const format = { style: "percent", maximumSignificantDigits: 2, roundingMode: "floor" };
-  return `${share.toLocaleString("en", format)} replayed by verifiers`;
+  return `${share.toLocaleString("en", format)} replayed by the verifier`;
 }
 
 export function curveFigure(job) {
@@ -132,7 +131,7 @@ export function curveCard(job, restarts = []) {
     : "Workers report the training loss before any audit.";
   return card(
     "Loss",
-    { hint: `${source} Verifiers measure the validation loss on ${job.validation_coverage}.` },
+    { hint: `${source} The verifier measures the validation loss on ${job.validation_coverage}.` },
     chart("The training and validation loss by step", {
       formatValue: formatMetric,
       series: [
@@ -152,7 +151,7 @@ function distanceCard(job, choices) {
     job.distances.find((row) => row.rejected.length) ??
     job.distances[0];
   const hint = [
-    "Steps outside the thresholds are audited. A verifier has none while it warms up.",
+    "Steps outside the thresholds are audited. The verifier has none while it warms up.",
     isSwarm(job) &&
       "Each point is the most unusual merged replica of its round. With local steps, a flag can lapse without an audit.",
   ];
@@ -263,13 +262,5 @@ const throughputCard = (job) =>
 
 const settingsCard = (job) => job.settings.length > 0 && card("Training", {}, descriptionList(job.settings));
 
-export const termsCard = (job) =>
-  card(
-    "Terms",
-    {},
-    descriptionList([
-      ...job.terms,
-      ["Quorum", `${job.threshold} of ${plural(job.verifiers.length, "verifier")}`],
-      ["Verifiers", element("div", { class: "links" }, job.verifiers.map(accountLink))],
-    ]),
-  );
+export const termsCard = ({ terms, verifier }) =>
+  card("Terms", {}, descriptionList([...terms, ["Verifier", accountLink(verifier)]]));

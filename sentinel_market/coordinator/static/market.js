@@ -53,7 +53,10 @@ function introduction(market) {
       "ul",
       { class: "points" },
       bulletPoint("The budget is held in escrow,", "and the remainder is refunded."),
-      bulletPoint("Verifiers run the EMA check on each update,", "and replay outliers and a random sample bit for bit."),
+      bulletPoint(
+        "The verifier runs the EMA check on each update,",
+        "and replays outliers and random updates bit for bit.",
+      ),
       bulletPoint(
         "Fraud is slashed.",
         `Workers stake at least ${market.min_stake}, which takes ${formatDuration(market.slashable_seconds)} to unbond.`,
@@ -190,14 +193,17 @@ function risksCard(market) {
       { class: "risks" },
       bulletPoint(
         "Training data is not private.",
-        "The coordinator, your verifiers and your workers read it, and so do other verifiers after a report. You can restrict a job to workers that you name.",
+        "The coordinator, your verifier and your workers read it, and so do the judges after a report. You can restrict a job to workers that you name.",
       ),
-      bulletPoint("Submitters trust their verifiers,", "whose signatures release the escrow. Payments are final."),
+      bulletPoint(
+        "A submitter or backer trusts the job's verifier with the budget.",
+        "It alone releases the escrow. Payments are final.",
+      ),
       bulletPoint(
         "Workers trust the admitted verifiers.",
         `A report signed by ${signers} slashes half of a worker's stake in a job, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first recorded step.`,
       ),
-      bulletPoint("Sampled audits can miss a backdoor.", "Auditing every step rules that out, for twice the compute."),
+      bulletPoint("Random audits can miss a backdoor.", "Auditing every step rules that out, for twice the compute."),
     ),
   );
 }

@@ -4,9 +4,9 @@ import { capitalize, formatCount, plural } from "./format.js";
 import { card, notice, strong, table, twoLines } from "./components.js";
 
 const STATES = {
-  held: "It awaits the audit of its sample.",
+  held: "It awaits the audit of its pay period.",
   released: "It belongs to the worker.",
-  frozen: "Its sample failed, or had damaged weights.",
+  frozen: "Its pay period failed, or had damaged weights.",
   burnt: "Another stage of its pipeline was false.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };
@@ -15,7 +15,7 @@ const FAILURES = ["damaged", "unfinished", "unreleased"];
 export const payCard = (title, pay) =>
   card(
     title,
-    { hint: "In a swarm, pay is held until a random one of the worker's updates has passed its replay." },
+    { hint: "A worker's pay is held until a random update of its pay period has passed its replay." },
     table(Object.keys(STATES), {
       key: (state) => state,
       columns: [
@@ -27,6 +27,7 @@ export const payCard = (title, pay) =>
   );
 
 function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summary }, subject) {
+  if (state === "tainted") return notice("warn", `${subject} is finished but tainted.`); // Its doubts say why.
   if (state === "success") return notice("good", `${subject} is a success, because ${reason}.`);
   if (state === "settling") return notice("warn", `${subject} is settling, because ${reason}.`);
   if (!FAILURES.includes(state) || !summary.recorded_steps) return null;
@@ -34,9 +35,13 @@ function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summ
   return notice(state === "unfinished" ? "warn" : "bad", `${subject} is no success, because ${reason}.${best}`);
 }
 
-/** Return a job's verdict, the reason for late pay, and a warning of reports without a ruling. */
+/** Return a job's verdict, the doubts about its model, the reason for late pay, and a warning of unruled reports. */
 export function payNotices(job, subject = "The job") {
   const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
-  const verdict = verdictNotice(job, subject);
-  return [verdict, notice("warn", job.late_pay), job.unruled_reports > 0 && notice("warn", unruled)];
+  return [
+    verdictNotice(job, subject),
+    notice("warn", job.doubts.join(" ")),
+    notice("warn", job.late_pay),
+    job.unruled_reports > 0 && notice("warn", unruled),
+  ];
 }

@@ -1,6 +1,6 @@
 // An open run: what its organizer proposes, its funding and its prices, and the progress of its jobs.
 
-import { overdueNotices } from "./audits.js";
+import { overdueNotice } from "./audits.js";
 import { backingCard } from "./backing.js";
 import { element } from "./dom.js";
 import { capitalize, formatCount, formatFigure, formatTime, plural, toSentence } from "./format.js";
@@ -24,7 +24,7 @@ import {
 } from "./components.js";
 import { curveCard, curveFigure, termsCard, timeFigure, workersCard } from "./job.js";
 import { payCard, payNotices } from "./pay.js";
-import { fundingBar, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
+import { fundingBar, hasAllSteps, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
 import { isSwarm, swarmCard } from "./swarm.js";
 
 export function renderRun([run, commands], _choices, session) {
@@ -59,7 +59,7 @@ export function renderRun([run, commands], _choices, session) {
       pageHead({ title: element("bdi", {}, runTitle(summary)), badges, subtitle }),
       summary.problem && notice("bad", `This run is not listed. ${toSentence(summary.problem)}`),
       notice("warn", [describeState(run), job?.waits_for].filter(Boolean).join(" ")),
-      job && [payNotices(job, run.jobs.length > 1 ? "The newest job" : "The job"), overdueNotices(job)],
+      job && [payNotices(job, run.jobs.length > 1 ? "The newest job" : "The job"), overdueNotice(job)],
       plan &&
         keyFigures(
           ["Pledged", summary.pledged, [`of ${summary.target}`, fundingBar(summary)]],
@@ -82,6 +82,11 @@ export function renderRun([run, commands], _choices, session) {
 
 function describeState({ summary, waits_until: waitsUntil }) {
   const until = formatTime(waitsUntil);
+  if (summary.state === "interrupted" && hasAllSteps(summary))
+    return (
+      "All steps are recorded, but some pay is not released. If that pay returns to the pool, the organizer can " +
+      `spend it on more steps until ${until}. Otherwise the refunds open.`
+    );
   return {
     full: `The pool is full. Its organizer can post the job until ${until}. Otherwise the refunds open.`,
     interrupted:
@@ -195,7 +200,7 @@ function pricesCard({ prices, fee_bps: feeBps }) {
     }),
     note(
       `The coordinator gets ${feeBps / 100} % on top of the pay, as in every job. `,
-      "The start fees are paid when the verifiers accept the job, and the storage fee as steps are recorded.",
+      "The start fee is paid when the verifier accepts the job, and the storage fee as steps are recorded.",
     ),
   );
 }

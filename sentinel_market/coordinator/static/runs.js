@@ -9,8 +9,11 @@ import { formatMetric } from "./job.js";
 export const runTitle = ({ number, plan }) =>
   /[\p{L}\p{N}]/u.test(plan?.proposal.title ?? "") ? plan.proposal.title : `Pool ${number}`;
 
+export const hasAllSteps = ({ job }) => job !== null && job.recorded_steps === job.steps;
+
 /** Return the state of a run. Once a job is posted, its state says more than the pool's. */
-export const runBadge = ({ state, job }) => badge(state === "running" || state === "ended" ? job.state : state);
+export const runBadge = (run) =>
+  badge(run.state === "running" || run.state === "ended" || hasAllSteps(run) ? run.job.state : run.state);
 
 export const fundingBar = (run) =>
   element("progress", { value: run.percent, max: 100, "aria-label": `Funding of pool ${run.number}` });

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.coordinator.settings import CoordinatorSettings
+from sentinel_market.network.transport.api import MAX_STATUS_BYTES
 from sentinel_market.protocol.costs.storage import (
     MESSAGE_BYTES,
     PLANNED_DROPS,
@@ -20,7 +21,7 @@ from sentinel_market.protocol.costs.storage import (
     Usage,
     count_worker_shares,
     evidence_bytes,
-    max_vote_bytes,
+    max_round_message_bytes,
     plan_storage,
 )
 from sentinel_market.protocol.job import JobSpec
@@ -28,11 +29,13 @@ from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 
 _RULING_BYTES: Final = 3072
-_FINDING_BYTES: Final = 8192 + PROOF_BYTES
-"""Like a proof, a finding about a recorded step holds the worker's message."""
-_SPARE_VERDICTS: Final = 1024
-_VERDICTS_PER_CASE: Final = 8
-"""A verifier's settlements, findings, reports and rulings about one sample or one lease, with room for a new key."""
+_REPORT_BYTES: Final = 8192
+_SPARE_CASE_MESSAGES: Final = 1024
+"""The separate quota has room for this many reports besides, or for a last round's message of any size."""
+_MESSAGES_PER_CASE: Final = 4
+"""A verifier's reports or rulings about one lease, with room for a restart and a new key."""
+_TURNED_AWAY_BYTES: Final = 34
+"""The size of one lease in `Status.turned_away`."""
 _MESSAGES_WITHOUT_JOB_FILE: Final = 100_000
 
 
@@ -45,7 +48,7 @@ class Role(enum.StrEnum):
     - A backer of the job's pool reads what the submitter reads, and stores nothing.
 
     A job's own verifier has three quotas, so that neither cheats nor short rounds can crowd out what else it sends.
-    Its settlements, findings, reports and last votes count as a judge's, and its evidence as a reporter's.
+    Its reports and its last round's message count as a judge's, and its evidence as a reporter's.
     """
 
     SUBMITTER = "submitter"
@@ -112,23 +115,22 @@ def compute_storage_limits(
     is_accepted: bool,
     num_slots: int = 1,
     num_takeovers: int = 0,
-    num_samples: int = 0,
 ) -> StorageLimits:
-    """Return the limits of a party. Half of the operator's cap for a job is for the workers, and half for the others.
+    """Return the limits of a party. The workers share half of the operator's cap for a job.
 
-    Evidence and verdicts come on top of that cap, because no plan can foresee the number of cheats.
+    The submitter and the verifier have a quarter each. Evidence, reports and rulings come on top of that cap, because
+    no plan can foresee the number of cheats.
 
     Args:
         spec: The job file. Without it, each party may store as much as a job before its acceptance.
         num_slots: The number of slots that a worker holds with one key. Each has its own share.
         num_takeovers: The job's claims so far, without the first one of each slot.
-        num_samples: The samples that the job has opened so far.
     """
     plan = _plan_without_job_file(settings) if spec is None else plan_storage(spec)
     half = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
     role_limit = half
     unaccepted = None
-    max_cases = terms.stages * terms.replicas + num_takeovers + num_samples  # Each lease and each sample may fail.
+    max_cases = terms.stages * terms.replicas + num_takeovers  # Each lease may be reported.
     if role is Role.WORKER:
         num_shares = count_worker_shares(terms.stages * terms.replicas)
         share = _cap(plan.worker, half, num_shares)
@@ -136,9 +138,9 @@ def compute_storage_limits(
         # Messages cannot be deleted to make room, so only the operator's cap limits the messages of all workers.
         role_limit = Usage(share.size * num_shares, half.messages)
     elif role is Role.VERIFIER:
-        limit = _cap(plan.verifier + plan.takeover * num_takeovers, half, 1 + len(terms.verifiers))
+        limit = _cap(plan.verifier + plan.takeover * num_takeovers, half, 2)
     elif role is Role.SUBMITTER:
-        limit = _cap(plan.submitter, half, 1 + len(terms.verifiers))
+        limit = _cap(plan.submitter, half, 2)
         if not is_accepted:
             limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes), limit.messages)
             unaccepted = UnacceptedLimits(
@@ -148,22 +150,27 @@ def compute_storage_limits(
             )
     elif role is Role.REPORTER:
         planned = plan.verifier if spec is None else Usage(evidence_bytes(spec)) * (max_cases + PLANNED_DROPS)
-        limit = _cap(planned, half, 1 + len(terms.verifiers))
+        limit = _cap(planned, half, 2)
     else:
-        limit = Usage(_FINDING_BYTES, messages=1) * (_SPARE_VERDICTS + _VERDICTS_PER_CASE * max_cases)
+        limit = Usage(_REPORT_BYTES, messages=1) * (_SPARE_CASE_MESSAGES + _MESSAGES_PER_CASE * max_cases)
     return StorageLimits(
         party=limit, role=role_limit, submitter_bytes=settings.max_account_bytes, unaccepted=unaccepted
     )
 
 
 def max_message_bytes(kind: str, terms: Terms) -> int:
-    """Return the size limit of a message's text, in bytes. A vote is the largest kind."""
-    if kind == "vote":
-        return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas))
-    if kind == "all_clear":
-        return MESSAGE_BYTES + 11 * terms.replicas  # A cursor has up to ten digits, and a comma.
-    sizes = {"audit": PROOF_BYTES, "finding": _FINDING_BYTES, "ruling": _RULING_BYTES, "settlement": _RULING_BYTES}
+    """Return the size limit of a message's text, in bytes. A round's message is the largest kind."""
+    if kind == "round":
+        return min(MAX_MESSAGE_BYTES, max_round_message_bytes(terms.stages * terms.replicas))
+    sizes = {"audit": PROOF_BYTES, "report": _REPORT_BYTES, "ruling": _RULING_BYTES}
     return sizes.get(kind, MESSAGE_BYTES)
+
+
+def max_status_bytes(account: str, terms: Terms) -> int:
+    """Return the size limit of an account's status, in bytes. The verifier may turn away the lease of each slot."""
+    if account != terms.verifier:
+        return MAX_STATUS_BYTES
+    return MAX_STATUS_BYTES + _TURNED_AWAY_BYTES * terms.stages * terms.replicas
 
 
 def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:

@@ -112,14 +112,17 @@ warmup_ratio = "warmup_steps"
 """)
 """What to use in place of a name that users know from TRL, `transformers`, `peft`, Axolotl, nanoGPT or a flag."""
 
-REMOVED: Final = frozenset(
+_WITH_GRPO: Final = "with GRPO and DPO", "use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
+_WITH_COMMITTEE: Final = "because a job has one verifier", "name that one with --verifier ADDRESS"
+REMOVED: Final = dict.fromkeys(
     """
     answer_from beta environment environment_factory group_size loss_type mask_truncated_completions
     max_tool_calling_iterations num_generations objective objective_arg objective_args open_tools reply_seconds reward
     reward_funcs reward_weights rewards row scale_rewards temperature tool tools wave_size
-    """.split()  # noqa: SIM905 (a list would take 26 lines)
-)
-"""The options of GRPO, agents and DPO, as release 0.29 or TRL names them. See `describe_removed`."""
+    """.split(),  # noqa: SIM905 (a list would take 26 lines)
+    _WITH_GRPO,
+) | dict.fromkeys(["num_verifiers", "threshold", "verifiers"], _WITH_COMMITTEE)
+"""The options that went, as release 0.29 or TRL names them, each with its reason and its way out."""
 
 # The sections of `--help` and of the reference page.
 COMMON: Final = "Common options"
@@ -195,6 +198,7 @@ def option(
     flag: str = "",
     metavar: str = "",
     comma_separated: bool = False,
+    once: bool = False,
 ) -> Any:
     """Declare a dataclass field as an option.
 
@@ -204,8 +208,9 @@ def option(
         flag: The command-line flag, if it is not the field's name with dashes.
         metavar: The placeholder in the help.
         comma_separated: Whether the flag takes several items with commas between them, and may be repeated.
+        once: Whether a repeated flag is a mistake. Otherwise its last value counts.
     """
-    on_command_line = {"flag": flag, "metavar": metavar, "comma_separated": comma_separated}
+    on_command_line = {"flag": flag, "metavar": metavar, "comma_separated": comma_separated, "once": once}
     declaration = {"default": default, "description": description, "group": group, "inherit": inherit}
     metadata = {"option": declaration | on_command_line}
     return dataclasses.field(default=default, metadata=metadata)
@@ -223,6 +228,7 @@ class Option:
     flag: str
     metavar: str
     comma_separated: bool
+    once: bool
     validator: TypeAdapter[Any]
 
     @cached_property
@@ -304,19 +310,22 @@ def validate_values(
             removed.append(name)
         else:
             problems.sentences.append(_describe_unknown(name, known))
-    if removed:
-        problems.sentences.append(describe_removed(removed))
+    problems.sentences += describe_removed(removed)
     problems.raise_if_any()
     return valid
 
 
-def describe_removed(names: Sequence[str]) -> str:
-    """Return one sentence about some options of `REMOVED`, which are spelled as the user has given them."""
-    verb, pronoun = ("was", "it") if len(names) == 1 else ("were", "them")
-    return (
-        f"{', '.join(names)} {verb} removed after release 0.29, with GRPO and DPO; "
-        f"leave {pronoun} out, or use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
-    )
+def describe_removed(names: Sequence[str]) -> list[str]:
+    """Return a sentence for each reason among some options of `REMOVED`, spelled as the user has given them."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for name in names:
+        groups.setdefault(REMOVED[name.lstrip("-").replace("-", "_")], []).append(name)
+    sentences = []
+    for (reason, way_out), group in groups.items():
+        verb, pronoun = ("was", "it") if len(group) == 1 else ("were", "them")
+        removal = f"{', '.join(group)} {verb} removed after release 0.29, {reason}"
+        sentences.append(f"{removal}; leave {pronoun} out, or {way_out}")
+    return sentences
 
 
 def _describe_unknown(name: str, known: Collection[str]) -> str:

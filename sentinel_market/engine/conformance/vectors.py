@@ -34,12 +34,15 @@ from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.engine.models.architecture import get_meta_model, stored_name, with_architecture
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.initialization import make_initial_weights, seeded_normals
+from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.models.store import add_base_model
 from sentinel_market.engine.optim import state
 from sentinel_market.engine.optim.optimizer import adamw_step_
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
-from sentinel_market.engine.steps.merge import Contribution, merge_updates
+from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import compute_gradient, forward_pipeline, with_output_gradients
 from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
 from sentinel_market.engine.values.codecs.boundaries import get_codec
@@ -278,6 +281,18 @@ def _small_llama(**settings: Any) -> ModelSection:
     return with_architecture(section, {"model_type": "llama", "vocab_size": 300, **sizes, **settings})
 
 
+def _outer_steps() -> Iterator[Tensor]:
+    """Take two outer steps of a model from scratch. Its norms get one code of noise, and its matrices get more."""
+    section = _small_llama(num_hidden_layers=2)
+    model = StageLayout(section, 0, 1, get_parameter_specs(section, 0, 1))
+    config = replace(_CONFIG, local_steps=2, replicas=2)
+    checkpoint = Checkpoint.initial(model, 1, local_steps=2)
+    for steps in (range(4), range(4, 9)):
+        merged = quantize_gradient(checkpoint.weights * 0.125, 4)
+        checkpoint = apply_merged(model, checkpoint, merged, config=config, steps=steps)
+        yield from (checkpoint.weights, checkpoint.first_moment)
+
+
 def _rotary_tables() -> Iterator[Tensor]:
     original = {"factor": 20.48, "original_max_position_embeddings": 100}
     for rope in (
@@ -304,6 +319,7 @@ _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
     "transport in bf16": lambda: [_gradient().bfloat16().float()],
     **{f"boundaries in {bits} bits": partial(_boundaries, bits) for bits in (8, 4)},
     "initial weights": lambda: [make_initial_weights(_small_llama(), 0, 1, seed=1)],
+    "outer steps": _outer_steps,
     "rotary tables": _rotary_tables,
 }
 

@@ -46,12 +46,17 @@ def encode_weights(weights: Tensor, seed: str | None = None) -> list[Tensor]:
     # Here the scale is then NaN, so the code doesn't matter.
     with _disable_current_modes():
         blocks = _to_blocks(weights)
-        largest = _find_largest(blocks)
-        # The sum carries into the exponent if the largest code would exceed 32,767.
-        leading_bit = ((largest.view(torch.int32) + _SPARE_BITS) & _EXPONENT_MASK).view(torch.float32)
-        scales = torch.where(largest < 2.0**127, leading_bit * 2.0**-14, math.nan)
+        scales = compute_weight_scales(blocks)
         fixed_point = (blocks / (scales * 2.0**-16)).to(torch.int32)
         return [_round_to_upper_half(fixed_point, seed), scales]
+
+
+def compute_weight_scales(weights: Tensor) -> Tensor:
+    """Return the scales of `encode_weights`, each of which is the size of one code: fp32, shape [blocks, 1]."""
+    largest = _find_largest(_to_blocks(weights))
+    # The sum carries into the exponent if the largest code would exceed 32,767.
+    leading_bit = ((largest.view(torch.int32) + _SPARE_BITS) & _EXPONENT_MASK).view(torch.float32)
+    return torch.where(largest < 2.0**127, leading_bit * 2.0**-14, math.nan)
 
 
 def round_weights(weights: Tensor) -> Tensor:

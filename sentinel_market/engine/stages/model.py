@@ -37,7 +37,7 @@ from sentinel_market.engine.models.layout import (
 from sentinel_market.engine.optim.inner_optimizer import InnerOptimizer
 from sentinel_market.engine.steps.loss import compute_losses
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.precision import autocast
@@ -260,28 +260,6 @@ class StageModel(nn.Module, Stage):
         with self._arithmetic():
             for output, leaf in deferred:
                 torch.autograd.backward(output, leaf.grad)
-
-    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-        part = self.layer_slice(layer)
-        gradient = torch.zeros(part.stop - part.start)
-        if len(gradient):
-            self._backward_to_layer(batch, layer, config)
-        for spec, parameter in self._trained.items():
-            if spec.layer == layer and parameter.grad is not None:
-                spec_in_layer = spec._replace(offset=spec.offset - part.start)
-                spec_in_layer.view(gradient).copy_(parameter.grad)
-        self._clear_passes()
-        return gradient
-
-    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:
-        """Run a batch, and accumulate the gradient of at least this layer."""
-        parameters = [parameter for spec, parameter in self._trained.items() if spec.layer == layer]
-        for microbatch in batch.microbatches:
-            balancing = self._balancer.balancing(microbatch.targets, batch.num_targets)
-            with self._arithmetic(), torch.enable_grad(), balancing:
-                with autocast(self.device, config.precision):
-                    losses = self._compute_result(self._prepare(microbatch, None)[0])
-                torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:  # noqa: ARG002
         num_rows = 0

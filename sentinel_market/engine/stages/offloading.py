@@ -23,7 +23,7 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.layout import EMBEDDING, HEAD, ParameterSpec, embedding_and_head_names
 from sentinel_market.engine.optim.inner_optimizer import Chunk, InnerOptimizer, join_norms
 from sentinel_market.engine.stages.streaming import Pass, StreamedStage
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.utils.memory import release_free_memory
 
@@ -171,19 +171,6 @@ class OffloadedStage(StreamedStage):
             yield chunk
             for tensors in zip(target.tensors, chunk.tensors, strict=True):
                 self._copier.write(*tensors)
-
-    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:
-        size = self.parallel_microbatches
-        for start in range(0, len(batch.microbatches), size):
-            self.run_microbatches(batch.microbatches[start : start + size], config, batch.num_targets)
-            passes, self._kept = self._kept, []
-            with self._arithmetic(), closing(self._stream(self._own_layers[layer:][::-1], passes)) as layers:
-                for index in layers:
-                    for spec, parameter in self._trained.items():
-                        if spec.layer != layer:
-                            parameter.grad = None
-                    for state in passes:
-                        self._backward_layer(index, state, config)
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         passes = self._kept

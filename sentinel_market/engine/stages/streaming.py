@@ -28,7 +28,7 @@ from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.models.architecture import get_layers, get_meta_model
 from sentinel_market.engine.stages.copier import Copier
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.precision import autocast
 from sentinel_market.utils.memory import populate_pages, release_free_memory
@@ -128,9 +128,6 @@ class StreamedStage(StageModel):
     def _clear_passes(self) -> None:
         self._kept = []
         super()._clear_passes()
-
-    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:  # noqa: ARG002
-        self.run_microbatches(batch.microbatches, config, batch.num_targets)  # The adapters' gradients are small.
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None

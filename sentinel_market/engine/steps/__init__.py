@@ -6,6 +6,7 @@
 
 In a swarm, each replica makes the first call, and `merge` applies the mean of their updates. After local steps, an
 update is a pseudo-gradient, which `merge` checks (`loss_check`, `row_check`) and applies with the outer optimizer.
+That optimizer adds `noise` to the weights of a model from scratch.
 
 `inputs` turns a spec into the arguments of these calls. `pipeline` has the schedule in which stages exchange tensors.
 `payloads` serializes the outputs of a step.

@@ -3,7 +3,8 @@
 With one local step, an update is a clipped gradient and the optimizer is AdamW: synchronous data parallelism. With
 more, an update is a *pseudo-gradient*: the weights before the local steps, minus those after them. The *outer
 optimizer* then applies their mean with Nesterov momentum, as in DiLoCo (Douillard et al.,
-https://arxiv.org/abs/2311.08105). Only the loss check depends on the compute class. N is the size of a stage.
+https://arxiv.org/abs/2311.08105). A model from scratch also gets `noise` in that step.
+Only the loss check depends on the compute class. N is the size of a stage.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
+from sentinel_market.engine.steps.noise import plan_noise
 from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage, StageLayout
-from sentinel_market.engine.values.arrays import as_array, make_vector, map_chunks
+from sentinel_market.engine.values.arrays import Array, as_array, make_vector, map_chunks
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient, quantize_chunks, quantize_gradient
 from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors, is_finite
@@ -115,7 +117,7 @@ def merge_round(
         NonFiniteError: The mean or the state overflows.
         DiskError: The disk is full or broken.
     """
-    paddings = [spec.padding for spec in model.specs if spec.padded_size > spec.size]
+    paddings = model.paddings
     update = merge_updates(contributions, config, model.size, paddings=paddings, device=checkpoint.weights.device)
     state = apply_merged(model, checkpoint, update, config=config, steps=steps)
     if not config.has_local_steps or common_rows is None:
@@ -278,15 +280,20 @@ def merge_updates(
                 values = values.clip(-limit, limit)
             values *= scale * factors[index]
             total += values
-        for padding in paddings:
-            if part.start <= padding.start < part.stop:
-                total[padding.start - part.start : padding.stop - part.start] = 0
+        _zero_paddings(total, part, paddings)
         return torch.as_tensor(total)
 
     if is_cpu(str(device)):
         return quantize_chunks(sum_chunk, size, config.merged_bits)
     chunks = map_chunks(sum_chunk, size, on_host=False)
     return quantize_gradient(torch.cat(chunks), config.merged_bits)
+
+
+def _zero_paddings(chunk: Array, part: slice, paddings: Sequence[slice]) -> None:
+    """Zero the padding in a chunk that holds this part of a flat vector."""
+    for padding in paddings:
+        if part.start <= padding.start < part.stop:
+            chunk[padding.start - part.start : padding.stop - part.start] = 0
 
 
 def apply_merged(
@@ -312,17 +319,24 @@ def apply_merged(
     """
     if not config.has_local_steps:
         return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
-    return _step_outer_optimizer(checkpoint, merged, config=config, steps=steps, clears_momentum=clears_momentum)
+    return _step_outer_optimizer(model, checkpoint, merged, config=config, steps=steps, clears_momentum=clears_momentum)
 
 
 def _step_outer_optimizer(
-    checkpoint: Checkpoint, merged: QuantizedGradient, *, config: TrainingConfig, steps: range, clears_momentum: bool
+    model: StageLayout,
+    checkpoint: Checkpoint,
+    merged: QuantizedGradient,
+    *,
+    config: TrainingConfig,
+    steps: range,
+    clears_momentum: bool,
 ) -> Checkpoint:
     """Return the state after one step of SGD with a learning rate of 1, and usually with Nesterov momentum."""
     clears_momentum |= config.clears_momentum and steps.start == 0
     # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
     # A run of one round then gives the plain mean of the replicas.
     looks_ahead = steps.stop < config.steps
+    noise = plan_noise(model.section, merged, config=config, position=steps.start)
 
     def step_momentum(part: slice) -> Tensor:
         previous = checkpoint.first_moment[part]
@@ -337,6 +351,9 @@ def _step_outer_optimizer(
         values = checkpoint.weights[part].numpy() - merged.dequantize(part).numpy()
         if looks_ahead:
             values -= momentum[part].numpy() * OUTER_MOMENTUM
+        if noise is not None:
+            values += noise.draw(torch.from_numpy(values), part.start)
+            _zero_paddings(values, part, model.paddings)
         return torch.from_numpy(values)
 
     momentum = make_vector(step_momentum, merged.size)

@@ -3,6 +3,8 @@
 A worker that has steered neurons to zero, or has made them equal, can skip them and still pass its audits. The loss
 need not show that, but the gradient does: its rows are then zero or equal. Within a compute class, the count of the
 distinct rows is the same on every machine. `lab.bench.damage` measures it for honest runs and for attacks.
+
+In a model from scratch, `noise` revives weights that are zero or equal. It cannot open gates that are far below zero.
 """
 
 from __future__ import annotations
@@ -20,7 +22,6 @@ from sentinel_market.engine.corpus.sequences import Sequences, token_ids
 from sentinel_market.engine.steps.loss_check import random_integer
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.engine.values.distinct_rows import MIN_COLUMNS
 from sentinel_market.engine.values.tensors import NonFiniteError
 
 _NUM_TOKENS: Final = 128
@@ -29,23 +30,6 @@ _NUM_TOKENS: Final = 128
 def has_lost_rows(num_rows: int, start_rows: int) -> bool:
     """Return whether a result of `measure_gradient_rows` is under nine tenths of that of the run's first weights."""
     return 10 * num_rows < 9 * start_rows
-
-
-def count_possible_rows(stages: Sequence[Stage], weights: Sequence[Tensor]) -> int:
-    """Return the result of `measure_gradient_rows` if all rows are distinct. It takes the same `weights`."""
-    num_rows = 0
-    for model, stage_weights in zip(stages, weights, strict=True):
-        by_name = {spec.name: spec for spec in model.specs}
-        for spec in model.specs:
-            if not spec.is_dense_matrix or spec.shape[1] < MIN_COLUMNS:
-                continue
-            if ".lora_A." in spec.name:
-                # A new adapter has B = 0, so its A has no gradient yet.
-                second_factor = by_name[spec.name.replace(".lora_A.", ".lora_B.")]
-                if not second_factor.view(stage_weights).any():
-                    continue
-            num_rows += spec.shape[0]
-    return num_rows
 
 
 def measure_gradient_rows(

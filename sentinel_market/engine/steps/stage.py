@@ -22,7 +22,7 @@ from sentinel_market.engine.models.layout import ParameterSpec, embedding_and_he
 from sentinel_market.engine.models.tensor_names import published_shapes
 from sentinel_market.engine.optim.state import round_weights
 from sentinel_market.engine.values.arrays import make_vector
-from sentinel_market.engine.values.batches import Batch, Microbatch
+from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.codecs.gradients import MAX_ELEMENT
 from sentinel_market.engine.values.gradient import MicrobatchOutput, clip_gradient, present_tensors
 from sentinel_market.engine.values.tensors import NonFiniteError, is_finite
@@ -36,6 +36,7 @@ class StageLayout:
     Attributes:
         specs: The name, shape and offset of each trained parameter.
         size: N, the length of the flat vectors.
+        paddings: The parts of a flat vector between the parameters.
     """
 
     def __init__(self, section: ModelSection, stage: int, num_stages: int, specs: Sequence[ParameterSpec]) -> None:
@@ -46,6 +47,7 @@ class StageLayout:
         self.is_last = stage == num_stages - 1
         self.specs = tuple(specs)
         self.size = specs[-1].stop
+        self.paddings = tuple(spec.padding for spec in specs if spec.padded_size > spec.size)
 
     @cached_property
     def decay_mask(self) -> Tensor:
@@ -54,11 +56,6 @@ class StageLayout:
         for spec in self.specs:
             spec.view(mask).fill_(spec.decay)
         return mask
-
-    def layer_slice(self, layer: int) -> slice:
-        """Return the part of a flat vector that a decoder layer occupies. It is empty if the layer is not trained."""
-        specs = [spec for spec in self.specs if spec.layer == layer]
-        return slice(specs[0].offset, specs[-1].stop) if specs else slice(0, 0)
 
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
@@ -146,14 +143,6 @@ class Stage(StageLayout, ABC):
 
         Raises:
             NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.
-        """
-
-    @abstractmethod
-    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-        """Return the gradient of a batch's mean loss in one decoder layer: fp32, with the layout of `layer_slice`.
-
-        Call it after `load_weights`, any number of times. The stage must be the whole model, on one device.
-        The gradient is not clipped, may contain NaN or Inf, and need not have the same bits on another machine.
         """
 
     @abstractmethod

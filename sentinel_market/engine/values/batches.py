@@ -72,13 +72,7 @@ class LocalSteps:
 
     def learning_rates(self, config: TrainingConfig) -> list[float]:
         """Return the inner learning rate of each step."""
-        ramp = min(_RAMP_STEPS, config.local_steps)
-        rates = []
-        for step in range(self.num_steps):
-            scheduled_rate = config.learning_rate_at(self.position + step * config.replicas)
-            warmup_factor = min(1.0, (step + 1) / ramp)
-            rates.append(scheduled_rate * warmup_factor)
-        return rates
+        return local_learning_rates(config, self.position, self.num_steps)
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the rows and the position as tensors, by name."""
@@ -113,6 +107,17 @@ class Batch:
         num_rows = len(steps.tokens) // steps.num_steps * num_steps
         taken = LocalSteps(steps.tokens[:num_rows], steps.targets[:num_rows], steps.position, num_steps)
         return replace(self, local_steps=taken)
+
+
+def local_learning_rates(config: TrainingConfig, position: int, num_steps: int) -> list[float]:
+    """Return the inner learning rate of each local step in the round after `position` steps of all replicas."""
+    ramp = min(_RAMP_STEPS, config.local_steps)
+    rates = []
+    for step in range(num_steps):
+        scheduled_rate = config.learning_rate_at(position + step * config.replicas)
+        warmup_factor = min(1.0, (step + 1) / ramp)
+        rates.append(scheduled_rate * warmup_factor)
+    return rates
 
 
 def order_rows(

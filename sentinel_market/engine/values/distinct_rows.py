@@ -12,7 +12,7 @@ from torch import Tensor
 from sentinel_market.engine.values.tensors import is_finite
 
 _SMALLEST_NONZERO: Final = 1e-12
-MIN_COLUMNS: Final = 4
+_MIN_COLUMNS: Final = 4
 """Shorter rows, as in an adapter of rank 1, are often equal by chance in bf16."""
 _CHUNK_ELEMENTS: Final = 1 << 21
 
@@ -24,7 +24,7 @@ def count_distinct_rows(matrix: Tensor) -> int:
     their bits, so every device gives the same count, and needs about 50 MB for it.
     """
     num_columns = matrix.shape[1]
-    if num_columns < MIN_COLUMNS or not is_finite(matrix):
+    if num_columns < _MIN_COLUMNS or not is_finite(matrix):
         return 0
     stream = blake3(b"sentinel-market/rows/v1").digest(length=2 * num_columns)
     factors = np.frombuffer(stream, dtype="<u2").astype(np.int64) + 1

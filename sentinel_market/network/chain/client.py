@@ -39,7 +39,7 @@ class ChainClient:
 
     Attributes:
         address: The sender of the transactions.
-        domain: The EIP-712 domain. It computes the digests that verifiers sign for the contracts.
+        domain: The EIP-712 domain. It computes the digests of reports, which verifiers sign for the court.
 
     Example:
         chain = ChainClient.connect(network, key=key)
@@ -56,7 +56,7 @@ class ChainClient:
         self.token = Token(reader, transactor)
         self.registry = VerifierRegistry(reader, transactor)
         self.vault = StakeVault(reader, transactor)
-        self.market = Market(reader, transactor, self.domain)
+        self.market = Market(reader, transactor)
         self.court = Court(reader, transactor, self.domain)
         self.pools = Pools(reader, transactor, self.market, chain_id=network.chain_id)
 

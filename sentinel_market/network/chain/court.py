@@ -28,8 +28,7 @@ class Court(ContractClient):
             signature: The reporter's signature of the report's digest.
             countersignatures: The signatures of exactly `Deployment.countersignatures` other verifiers, by account.
         """
-        accounts = sorted(countersignatures, key=str.lower)
-        signatures = [countersignatures[account] for account in accounts]
+        accounts, signatures = list(countersignatures), list(countersignatures.values())
         call = self.functions.slash(report.to_struct(), signature, accounts, signatures)
         return self._transactor.send(call, intent=f"slash {report.accused}")
 

@@ -40,7 +40,7 @@ class Deployment:
         min_stake: The least stake that a job may ask for a slot.
         min_deposit: The deposit for claiming a slot. A job may ask for more, but workers then refuse the job.
         countersignatures: How many admitted verifiers must sign a report besides the reporter.
-        acceptance_period: A job ends if its verifiers do not accept it within this time.
+        acceptance_period: A job ends if its verifier does not accept it within this time.
         min_hold_period: A worker cannot leave an open job for this long after its claim.
         grace_period: How long finished steps can still be paid after a job is closed.
         slashable_period: How long a lease can still be slashed after its end. It is also the unbonding time.

@@ -13,20 +13,20 @@ from eth_utils.abi import function_abi_to_4byte_selector
 
 from sentinel_market.network.chain.abis import bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
-from sentinel_market.network.chain.reader import PAGE_SIZE, ChainReader
+from sentinel_market.network.chain.reader import ChainReader
 from sentinel_market.network.chain.rpc import ReorganizationError
 from sentinel_market.network.chain.structs import (
     decode_job,
     decode_lease,
     decode_position,
     decode_record,
-    decode_sample,
+    encode_settlement,
     encode_terms,
 )
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
-from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Settlement, Terms
-from sentinel_market.protocol.settlement import Position, Sample
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Terms
+from sentinel_market.protocol.settlement import Position, Settlement
 from sentinel_market.protocol.waits import MAX_RECORD_TIMES
 from sentinel_market.utils.errors import TransactionRejectedError
 
@@ -47,9 +47,8 @@ class Market(ContractClient):
 
     NAME = "Market"
 
-    def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
+    def __init__(self, reader: ChainReader, transactor: Transactor) -> None:
         super().__init__(reader, transactor)
-        self._domain = domain
         self._newest: _CachedRecord | None = None  # A cache of one entry, for a job's newest record.
 
     def get_job(self, job_id: str, *, block: int | None = None) -> Job:
@@ -105,22 +104,14 @@ class Market(ContractClient):
         structs = self._reader.call(self.functions.listPositions(account), block=block)
         return [decode_position(struct) for struct in structs]
 
-    def list_samples(self, job: Job, first: int = 1) -> list[Sample]:
-        """Return a swarm's samples from the number `first` on, as they are in the block at which `job` was read.
+    def list_job_positions(self, job: Job) -> list[Position]:
+        """Return the positions of all accounts that have claimed a slot, at the block at which `job` was read."""
+        structs = self._reader.call_paged(self.functions.listJobPositions, bytes.fromhex(job.id), block=job.block)
+        return [decode_position(struct) for struct in structs]
 
-        Raises:
-            ReorganizationError: That block no longer has the samples that `job` counts.
-        """
-        samples: list[Sample] = []
-        end = job.payroll.num_samples + 1
-        for start in range(first, end, PAGE_SIZE):
-            numbers = list(range(start, min(start + PAGE_SIZE, end)))
-            call = self.functions.listSamples(bytes.fromhex(job.id), start, len(numbers))
-            page = [decode_sample(struct) for struct in self._reader.call(call, block=job.block)]
-            if [sample.number for sample in page] != numbers:
-                raise ReorganizationError(f"the chain was reorganized: block {job.block} has other samples now")
-            samples += page
-        return samples
+    def has_settlement(self, job_id: str, number: int, *, block: int | None = None) -> bool:
+        """Return whether the settlement with this number has applied to a job."""
+        return bool(self._reader.call(self.functions.hasSettlement(bytes.fromhex(job_id), number), block=block))
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         """Return the job's newest record, or None if it has no record yet. A repeated call needs no request."""
@@ -173,7 +164,7 @@ class Market(ContractClient):
         """Approve the budget, post the job, and return its id.
 
         Args:
-            terms: The job's size, prices and verifiers. The verifiers' addresses must be in ascending order.
+            terms: The job's size, prices and verifier.
             salt: 32 bytes that distinguish jobs with equal terms.
         """
         struct = encode_terms(terms)
@@ -207,32 +198,26 @@ class Market(ContractClient):
         call = self.functions.leaveSlot(bytes.fromhex(job_id), asdict(lease))
         return self._transactor.send(call, intent=f"leave slot {lease.slot}")
 
-    def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> TransactionReceipt:
-        """Append a round record to its job. It pays a single replica at once, and holds the pay of a swarm.
+    def close_round(self, record: RoundRecord) -> TransactionReceipt:
+        """Append a round record to its job, which holds the pay for its steps. The sender acts for the verifier."""
+        return self._transactor.send(self.functions.closeRound(record.to_struct()), intent="close the round")
 
-        Args:
-            signatures: One for each verifier, in the order of the job's terms. A missing signature is `b""`.
+    def settle(self, job_id: str, settlements: Sequence[Settlement]) -> TransactionReceipt:
+        """Release, freeze or burn held pay. The sender acts for the verifier. This has no deadline.
+
+        It reverts with AlreadySettled if one of the numbers has applied before.
         """
-        call = self.functions.closeRound(record.to_struct(), list(signatures))
-        return self._transactor.send(call, intent="close the round")
+        call = self.functions.settle(bytes.fromhex(job_id), [encode_settlement(item) for item in settlements])
+        return self._transactor.send(call, intent="settle held pay")
 
-    def settle(self, settlement: Settlement, signatures: Sequence[bytes]) -> TransactionReceipt:
-        """Release, freeze or burn the pay of a closed sample, and pay the verifiers. This has no deadline.
-
-        Args:
-            signatures: As in `close_round`.
-        """
-        call = self.functions.settle(settlement.to_struct(), list(signatures))
-        return self._transactor.send(call, intent=f"settle sample {settlement.sample}")
-
-    def resolve_sample(self, job_id: str, number: int, *, release: bool) -> TransactionReceipt:
-        """Release a sample's held or frozen pay to its worker, or return it to the submitter, as the network's owner.
+    def resolve_pay(self, job_id: str, account: str, *, frozen: bool, release: bool) -> TransactionReceipt:
+        """Release all held or all frozen pay of an account, or return it to the submitter, as the network's owner.
 
         This reverts until `Deployment.slashable_period` after the job's end.
         """
-        call = bind_in_range(self.functions.resolveSample, bytes.fromhex(job_id), number, release)
+        call = self.functions.resolvePay(bytes.fromhex(job_id), account, frozen, release)
         verb = "release" if release else "return"
-        return self._transactor.send(call, intent=f"{verb} the pay of sample {number}")
+        return self._transactor.send(call, intent=f"{verb} the pay of {account}")
 
     def _fetch_record(self, job: Job, digest: str, block: int) -> _FetchedRecord:
         """Return a record and its parent's block. The record's digest is recomputed, as a check."""
@@ -250,7 +235,7 @@ class Market(ContractClient):
         events = self._reader.logs.fetch([round_closed], first_block=block, last_block=block, indexed=[job.id, digest])
         for event in events:
             record = decode_record(event.args["record"])
-            if event.args["digest"].hex() == digest == self._domain.record_digest(record):
+            if event.args["digest"].hex() == digest == record.digest():
                 return _FetchedRecord(record, event.args["parentBlock"])
         error = self._reader.provider.reject_answer(f"it lacks the record {digest[:16]} in block {block}")
         # If the same block now shows another newest record, `job` is stale, and trying again cannot help.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from sentinel_market.network.chain.abis import bind_in_range, encode_call
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.market import Market
@@ -46,7 +48,10 @@ class Pools(ContractClient):
         if len(job_ids) > MAX_JOBS:
             raise ChainUnavailableError(f"the RPC node describes a pool with more than {MAX_JOBS} jobs")
         jobs = tuple(self._market.get_job(job_id.hex(), block=block) for job_id in job_ids)
-        return decode_pool(result, number=number, jobs=jobs, time=self._reader.block_time(block))
+        pool = decode_pool(result, number=number, jobs=jobs, time=self._reader.block_time(block))
+        if pool.continuing_ends_at and pool.state != "running":
+            return replace(pool, lacks_money=not self._can_pay_a_step(pool, block))
+        return pool
 
     def list_newest_pools(self, limit: int) -> list[Pool]:
         """Return up to `limit` pools, newest first."""
@@ -121,12 +126,12 @@ class Pools(ContractClient):
         receipt = self._transactor.send(self.functions.postJob(number), intent=f"post the job of pool {number}")
         return str(receipt.get_event("PoolPosted").args["job"].hex())
 
-    def quote_successor(self, number: int, num_verifiers: int) -> tuple[int, int]:
-        """Return a pool's remaining money, and the steps that it buys with this many verifiers. It sends nothing.
+    def quote_successor(self, number: int) -> tuple[int, int]:
+        """Return a pool's remaining money, and the steps that it buys. It sends nothing.
 
         The money excludes what held and frozen pay can still cost. The call is rejected while a job of the pool runs.
         """
-        quote = self._reader.call(self.functions.quoteSuccessor(number, num_verifiers))
+        quote = self._reader.call(self.functions.quoteSuccessor(number))
         return quote["balance"], quote["steps"]
 
     def approval_digest(self, approval: Approval) -> str:
@@ -167,6 +172,12 @@ class Pools(ContractClient):
         pledge_without_amount = encode_call(self.functions.pledge(number, 0))[:-32]
         self._transactor.journal.acknowledge_calls(self.address, pledge_without_amount)
         return int(receipt.get_event("PledgeRefunded").args["amount"])
+
+    def _can_pay_a_step(self, pool: Pool, block: int) -> bool:
+        """Return whether the money pays a successor of one step, if the newest job's held and frozen pay comes back."""
+        balance: int = self._reader.call(self.functions.quoteSuccessor(pool.number), block=block)["balance"]
+        least_budget = self._market.compute_budget(replace(pool.terms, steps=1))
+        return balance + pool.accepted_jobs[-1].undecided_pay >= least_budget
 
     def _fetch_opening(self, pool: Pool) -> tuple[bytes, bytes]:
         opened = self._reader.get_contract(self.NAME).events.PoolOpened

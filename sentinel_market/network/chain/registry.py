@@ -38,7 +38,7 @@ class VerifierRegistry(ContractClient):
         return self._transactor.send(self.functions.admit(account), intent=f"admit the verifier {account}")
 
     def remove(self, account: str) -> TransactionReceipt:
-        """Revoke a verifier permanently, which ends the jobs that fall below their signature threshold."""
+        """Revoke a verifier permanently, which ends its jobs."""
         return self._transactor.send(self.functions.remove(account), intent=f"remove the verifier {account}")
 
     def transfer_ownership(self, account: str) -> TransactionReceipt:

@@ -47,11 +47,10 @@ SENTENCES: Final[Mapping[str, str]] = {
     "WasRemoved": "{account} was removed, which is final; its operator needs a new account",
     # Jobs.
     "TermOutOfBounds": "the job's {term} is {value}, but this network allows only {lowest} to {highest}",
-    "VerifiersNotAscending": "the verifiers must be different accounts, in ascending order",
     "SafeCastOverflowedUintDowncast": "the budget of {value:amount} is too large; lower the prices or the steps",
     "JobExists": "the job {job:id} is already posted",
     "UnknownJob": "there is no job {job:id} on this chain; see `sentinel job list`",
-    "JobNotAccepted": "its verifiers have not accepted the job yet; slots can be claimed after that",
+    "JobNotAccepted": "its verifier has not accepted the job yet; slots can be claimed after that",
     "JobIsClosed": "the job was closed at {closedAt:time}",
     "JobHasEnded": "the job ended at {endedAt:time}, and takes no more records",
     "JobHasNotEnded": "the job takes records until {endsAt:time}; it can be refunded after that",
@@ -70,16 +69,11 @@ SENTENCES: Final[Mapping[str, str]] = {
     "WrongParent": "the record does not follow the job's newest record, {newestRecord:id}",
     "RecordTooLarge": "a list in the record is longer than the job has slots",
     "TooManySteps": "the record pays too many steps, because stage {stage} has only {stepsLeft} left",
-    "WrongSignatureCount": "{given} signatures are given, but each of the {expected} verifiers needs an entry",
-    "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "
-    "admitted verifier, by its account or its registered hot key",
     # Held pay.
-    "UnknownSample": "the job has no sample {number}; samples count from 1",
-    "SampleIsOpen": "sample {number} is still open; it can be settled once a record or the job's end has closed it",
-    "AlreadySettled": "the sample is already settled",
-    "WrongSettlement": "the settlement has an invalid outcome, or names another worker or other steps than its sample",
+    "AlreadySettled": "settlement {number} of the job has applied already",
     "NotOwner": "only the network's owner {owner} can do that",
-    "TooEarlyToResolve": "only the job's verifiers can decide this pay until {until:time}; try again after that",
+    "TooEarlyToResolve": "only the job's verifier can decide this pay until {until:time}; try again after that",
+    "NothingToResolve": "the account has no such pay in the job; `sentinel network resolve JOB` lists what is left",
     # Pools.
     "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list --pools`",
     "PoolIsClosed": "the pool was closed at {closedAt:time}",
@@ -93,19 +87,23 @@ SENTENCES: Final[Mapping[str, str]] = {
     "NothingToRefund": "the account has no pledge there, or has had all that can be refunded so far; name "
     "another with --key",
     "PledgesAwaitPosting": "the pool is full, and its job may be posted until {until:time}; try again after that",
-    "PledgesAwaitSuccessor": "its job has ended early, and the organizer may continue it until {until:time}; try again "
-    "after that",
-    "NothingToContinue": "a successor needs an accepted job that has ended early, in a pool with fewer than five jobs "
+    "PledgesAwaitSuccessor": "money for more steps may be left, and the organizer may continue the run until "
+    "{until:time}; try again after that",
+    "NothingToContinue": "a successor needs an accepted job and money for a step, in a pool with fewer than five jobs "
     "and no refund so far; fund another stage with `sentinel job continue --crowdfund`",
     "TermsChanged": "a successor must keep the prices, the fees and the layout of the pool's first job",
     "WrongSuccessorSteps": "the remaining money buys {most} steps, and a successor must have from half to all of them, "
     "not {steps}; repeat the command for a new quote",
-    "NotApproved": "other verifiers or another stake need a signature for exactly this successor; ask the network's "
+    "NotApproved": "another verifier or stake needs a signature for exactly this successor; ask the network's "
     "owner {owner} for it",
     # Slashes and the deployment.
     "WrongCountersignerCount": "the report has {given} countersignatures, and this network takes exactly {expected}",
-    "ReporterCannotCountersign": "{reporter} has made the report, so another verifier must countersign it",
-    "NotVerifierOfJob": "{reporter} is not a verifier of the job, so it cannot report",
+    "WrongSignatureCount": "{given} signatures are given for {expected} countersigners; each needs exactly one",
+    "DuplicateSigner": "{signer} or its key signs the report twice; another verifier must countersign it",
+    "ECDSAInvalidSignature": "a signature of the report is not valid; its signer must sign again",
+    "ECDSAInvalidSignatureLength": "a signature of the report has {length} bytes instead of 65",
+    "ECDSAInvalidSignatureS": "a signature of the report is not in its canonical form; its signer must sign again",
+    "NotVerifierOfJob": "{reporter} is not the job's verifier, so it cannot report",
     "WrongKey": "the report accuses a key other than the lease's, {key}",
     "AlreadySlashed": "the account is already slashed in this job",
     "NoLongerSlashable": "the slashable period of this worker ended at {since:time}",

@@ -14,11 +14,11 @@ from pydantic.alias_generators import to_camel
 
 from sentinel_market.protocol.market import Job, Lease, LeaseId, Report, RoundRecord, Slash, Slot, Terms, Work
 from sentinel_market.protocol.pool import Pool
-from sentinel_market.protocol.settlement import Outcome, Payroll, Position, Sample, StepTotals
+from sentinel_market.protocol.settlement import Payroll, Position, Settlement, StepTotals
 from sentinel_market.utils.errors import ChainUnavailableError
 
 Struct = dict[str, Any]
-T = TypeVar("T", bound=Job | Lease | Payroll | Pool | Position | Report | RoundRecord | Sample | Slash | Terms | Work)
+T = TypeVar("T", bound=Job | Lease | Payroll | Pool | Position | Report | RoundRecord | Slash | Terms | Work)
 
 _member_name = cache(to_camel)
 
@@ -27,6 +27,11 @@ def encode_terms(terms: Terms) -> Struct:
     """Encode the struct `Terms`."""
     struct = {_member_name(name): value for name, value in vars(terms).items()}
     return struct | {"jobFile": bytes.fromhex(terms.job_file)}
+
+
+def encode_settlement(settlement: Settlement) -> Struct:
+    """Encode the struct `Settlement`."""
+    return {_member_name(name): value for name, value in vars(settlement).items()}
 
 
 def decode_record(struct: Struct) -> RoundRecord:
@@ -54,13 +59,6 @@ def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
     return _decode(Job, struct, id=job_id, terms=terms, slots=slots, payroll=payroll, block=block, time=time)
 
 
-def decode_sample(struct: Struct) -> Sample:
-    """Decode the struct `Sample`."""
-    if struct["outcome"] > max(Outcome):
-        raise ChainUnavailableError(f"the RPC node describes a sample with the unknown outcome {struct['outcome']}")
-    return _decode(Sample, struct, outcome=Outcome(struct["outcome"]))
-
-
 def decode_position(struct: Struct) -> Position:
     """Decode the struct `Position`."""
     return _decode(Position, struct, steps=StepTotals(**struct["steps"]))
@@ -70,7 +68,9 @@ def decode_pool(result: Struct, *, number: int, jobs: tuple[Job, ...], time: int
     """Decode the result of `Pools.getPool`. `time` is the timestamp of the block that was read."""
     terms = _decode(Terms, result["terms"])
     backers = result["backers"]
-    return _decode(Pool, result["pool"], number=number, terms=terms, num_backers=backers, jobs=jobs, time=time)
+    return _decode(
+        Pool, result["pool"], number=number, terms=terms, num_backers=backers, jobs=jobs, time=time, lacks_money=False
+    )
 
 
 def decode_slash(event: Mapping[str, Any], transaction: str) -> Slash:

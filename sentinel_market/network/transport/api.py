@@ -80,7 +80,7 @@ def parse_access_token(token: str, domain: Domain, *, now: float) -> AccessToken
 
 
 def _digest_token(domain: Domain, account: str, signed_at: int) -> bytes:
-    text = f"{domain.chain_id} {domain.market} {account} {signed_at}".lower()
+    text = f"{domain.chain_id} {domain.court} {account} {signed_at}".lower()
     return blake3(text.encode(), derive_key_context="sentinel-market/access-token/v1").digest()
 
 

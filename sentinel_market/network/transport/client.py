@@ -133,7 +133,6 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
         "stages": (spec.parallelism.stages, terms.stages),
         "replicas": (spec.parallelism.replicas, terms.replicas),
         "steps": (spec.training.steps, terms.steps),
-        "samples_per_record": (spec.verification.samples_per_record, terms.samples_per_record),
     }
     problems = []
     for name, (in_file, on_chain) in pairs.items():

@@ -1,4 +1,4 @@
-"""The market's estimates, on top of the trainer's. The quote, the workers and the verifiers share them.
+"""The market's estimates, on top of the trainer's. The quote, the workers and the verifier share them.
 
 Start at `machines`, which tells whether a machine can serve a job, and how long a step keeps it busy. It builds on:
 

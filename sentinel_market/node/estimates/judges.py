@@ -1,11 +1,10 @@
-"""Checks that a cheat could be slashed, which a pool's swarm demands. The quote and the verifiers call this module.
+"""Checks that a cheat could be slashed, which a pool's swarm demands. The quote and the verifier call this module.
 
 All functions are pure.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
 
 from sentinel_market.engine.config.spec import ComputeClass
@@ -25,7 +24,7 @@ class CourtState:
 
     Attributes:
         slashing: The job's compute classes in which the network slashes.
-        judges: The admitted verifiers that are online, and serve the job's model.
+        judges: The admitted verifiers that are online, and serve the job's model. The job's own may be among them.
         countersignatures, slashable_period: See `Deployment`.
     """
 
@@ -35,28 +34,25 @@ class CourtState:
     slashable_period: int
 
 
-def require_judges(spec: JobSpec, court: CourtState, verifiers: Collection[str]) -> None:
-    """Raise ConfigError unless a cheat can be slashed in each class of a job that has these verifiers.
+def require_judges(spec: JobSpec, court: CourtState, verifier: str) -> None:
+    """Raise ConfigError unless a cheat can be slashed in each class of a job that has this verifier.
 
     This builds the model's skeleton, so a verifier calls it in a child process.
     """
     for in_class in spec.by_class:
-        obstacle = _find_obstacle(in_class, court, verifiers)
+        obstacle = _find_obstacle(in_class, court, verifier)
         if obstacle:
             raise ConfigError("; ".join(obstacle))
 
 
-def _find_obstacle(spec: JobSpec, court: CourtState, verifiers: Collection[str]) -> Obstacle | None:
+def _find_obstacle(spec: JobSpec, court: CourtState, verifier: str) -> Obstacle | None:
     if spec.compute_class not in court.slashing:
         return Obstacle(
             f"a pool's swarm needs slashing, and this network has none in the class {spec.compute_class}",
             "use --audit all, or another --compute-class",
         )
     limit = REPLAY_SHARE * court.slashable_period
-    able = list_able_judges(spec, court)
-    num_judges = len(able)
-    if able.intersection(verifiers):
-        num_judges -= 1  # Any verifier of the job may be the reporter, which cannot countersign.
+    num_judges = len(list_able_judges(spec, court, verifier))
     if num_judges < court.countersignatures:
         return Obstacle(
             f"a pool's swarm needs slashing, and {num_judges} other verifiers online can replay its evidence "
@@ -66,10 +62,11 @@ def _find_obstacle(spec: JobSpec, court: CourtState, verifiers: Collection[str])
     return None
 
 
-def list_able_judges(spec: JobSpec, court: CourtState) -> set[str]:
-    """Return the accounts of the verifiers that could replay a report of this job in time for a slash."""
+def list_able_judges(spec: JobSpec, court: CourtState, verifier: str) -> set[str]:
+    """Return the accounts of the other verifiers that could replay a report of the job's `verifier` in time."""
     limit = REPLAY_SHARE * court.slashable_period
-    return {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
+    others = [judge for judge in court.judges if judge.account != verifier]
+    return {judge.account for judge in others if _can_judge(spec, judge.machine, limit)}
 
 
 def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:

@@ -22,8 +22,8 @@ from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.storage import min_update_steps
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Machine
+from sentinel_market.protocol.pay_waits import settling_seconds
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.protocol.samples import settling_seconds
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import describe_shortage, format_duration
 
@@ -91,9 +91,9 @@ def with_kept_layers(spec: JobSpec, workload: JobWorkload) -> JobWorkload:
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a step keeps a worker busy, with its waits for the verifiers.
+    """Return how long a step keeps a worker busy, with its waits for the verifier.
 
-    The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
+    The verifier is assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
     spec = machine.choose_class(spec)
     workload = replace(
@@ -123,7 +123,7 @@ def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
     workload = workload_on(spec, machine)
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.validation_seconds(spec)
-    settling = VERIFIER_PRESENCE * settling_seconds(spec)
+    settling = VERIFIER_PRESENCE * settling_seconds(spec, machine.num_devices)
     return (computing + settling) / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 
 

@@ -20,13 +20,12 @@ from sentinel_market.estimates.memory import (
     vector_sizes,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
 
 # These constants count fp32 vectors with one element for each trained parameter.
 # A swarm's worker has one checkpoint (3), which it updates in place. For a moment, the gradient is both in the job's
 # child process and in the main process (2). The masks and a quantized update share the last vector (1).
 _SWARM_WORKER_VECTORS: Final = 6
-# A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a sample.
+# A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a replay.
 _SWARM_VERIFIER_VECTORS: Final = 4
 # The merge has one stage's old and new checkpoint, and the mean. A third checkpoint may be uploaded meanwhile.
 _MERGE_VECTORS: Final = 10
@@ -37,8 +36,6 @@ _CHUNK_BYTES: Final = 256 << 20
 _SCALES_DIVISOR: Final = 32  # Those scales take 1/32 of the bytes of one vector.
 # The host encodes the first weights of an update chunk by chunk, with this many bytes for each element.
 _ENCODING_BYTES: Final = 8
-# The own-rows cosine holds one layer in fp32 for each probed update, and three more while it computes.
-_PROBING_BYTES: Final = 4 * (MAX_PROBED_UPDATES + 3)
 
 
 @lru_cache(maxsize=256)  # Each estimate of a job's time needs the plans, to tell whether a machine streams.
@@ -53,7 +50,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
         return tuple(_with_idle_stage(plan, native) for plan in plans)
     if spec.training.has_local_steps:
         plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
-        return tuple(_with_local_buffers(plan, spec, is_verifier=is_verifier) for plan in plans)
+        return tuple(_with_local_buffers(plan, spec) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
@@ -62,14 +59,12 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
     return list_stage_plans(spec, on_gpu=on_gpu)
 
 
-def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
+def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
     """Add what a program with local steps holds beside its stage.
 
     A verifier pauses a running replay to merge or evaluate. `plan` already includes the state of that replay.
     """
     temporary = _ENCODING_BYTES * largest_chunk_size(spec)
-    if is_verifier:
-        temporary = max(temporary, _PROBING_BYTES * spec.model.layer_trained)
     scales = vector_sizes(spec)[0] // _SCALES_DIVISOR
     return plan._replace(host_bytes=plan.host_bytes + _CHUNK_BYTES + scales + temporary)
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import math
-import operator
 from dataclasses import replace
 from statistics import fmean
 from typing import Final
@@ -21,23 +20,13 @@ from sentinel_market.estimates.workload import count_evaluations
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import (
-    MAX_PROBED_UPDATES,
-    MIN_COMPARED_UPDATES,
-    MIN_PROBED_ROWS,
-    PROBED_SHARE,
-    PROBING_TIME_SHARE,
-)
+from sentinel_market.protocol.pay_waits import count_replays, list_priced_staffings
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.protocol.samples import count_early_samples, count_priced_samples, count_ripening_rounds
-from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND
 
 _FALSE_ALARMS_PER_ROUND: Final = 0.1
 """The mean number of honest updates that the EMA check flags in a round. It aims at half of that, but adapts slowly."""
-_LAYER_GRADIENT_SHARE: Final = 2 / 3
-"""The gradient of one layer costs this share of a step, because on average half of the backward pass is left out."""
 _ROUND_TRIPS_PER_RECORD: Final = 10
-"""The round trips in which a verifier votes and sends a record. A worker needs about as many to read the record."""
+"""The round trips in which a verifier posts and records a round. A worker needs about as many to read the record."""
 _PARALLEL_DOWNLOADS: Final = 4
 # These times of a swarm are measured on one CPU thread.
 _FOLLOW_SECONDS_PER_PARAMETER: Final = 1.5e-8
@@ -129,17 +118,19 @@ class SwarmWorkload(JobWorkload):
         receiving = max(0.0, early - self.update_seconds(batch_size, bits, self.local_steps))
         checking = shape.replicas * self.check_seconds(batch_size, bits)  # It overlaps with the downloads.
         receiving += max(checking, download_seconds(self._all_update_bits(bits), shape.stages))
-        voting = self._all_update_bits(merged_bits(bits)) / verifier.uplink
-        voting += (_ROUND_TRIPS_PER_RECORD + shape.stages) * verifier.round_trip_ms / 1000
-        return receiving + self.merge_seconds(shape.replicas) + voting + self.chain_seconds
+        publishing = self._all_update_bits(merged_bits(bits)) / verifier.uplink
+        publishing += (_ROUND_TRIPS_PER_RECORD + shape.stages) * verifier.round_trip_ms / 1000
+        return receiving + self.merge_seconds(shape.replicas) + publishing + self.chain_seconds
 
     def count_audits(self, spec: JobSpec) -> float:
         steps = spec.training.steps
-        # This sets the verifier's price, so it assumes the costliest case, in which every sample has the most steps.
-        sampled = min(count_priced_samples(spec) * spec.training.local_steps, spec.parallelism.stages * steps)
+        # This sets the verifier's price, so it assumes the costliest staffing, and that each replay has the most steps.
+        num_devices = self.verifier.num_devices
+        num_replays = max(count_replays(spec, count, num_devices) for count in list_priced_staffings(spec))
+        replayed = min(num_replays * spec.training.local_steps, steps)
         if spec.audits_every_step:
-            return sampled + steps
-        return sampled + steps * _FALSE_ALARMS_PER_ROUND / spec.parallelism.replicas
+            return replayed + steps
+        return replayed + steps * _FALSE_ALARMS_PER_ROUND / spec.parallelism.replicas
 
     def start_seconds(self, spec: JobSpec) -> float:
         # The verifier also audits a qualifying step of each stage, which is an update without local steps.
@@ -170,49 +161,16 @@ class SwarmWorkload(JobWorkload):
             slowest_seconds = self.update_seconds(batch_size, bits, self.local_steps / min(self.paces))
             delivering = min(delivering, slowest_seconds)
         recording = max(self.record_seconds(batch_size, bits), spec.rounds.record_seconds)
-        return self.count_rounds(spec) * (delivering + recording)
-
-    def sample_seconds(self, spec: JobSpec) -> float:
-        """Return the mean time to replay a sample, with all stages. Each worker has equally many samples."""
-        # In both classes of a mixed job, an update with all its steps takes about equally long.
-        shares = map(operator.truediv, self._list_steps(spec), self._list_max_steps())
-        seconds = spec.parallelism.stages * fmean(shares) * self.update_audit_seconds(spec.training)
-        if not self.has_local_steps and not self.model.is_lora:
-            seconds += self._row_check_seconds()
-        return seconds
-
-    def count_fitting_samples(self, spec: JobSpec) -> int:
-        """Return how many samples the verifier replays in a round beside its other work, and at least 1."""
-        evaluating = count_evaluations(spec.training) * self.validation_seconds(spec) / self.count_rounds(spec)
-        spare = self._free_seconds(spec) - evaluating - self.probing_seconds(spec)
-        return max(1, int(spare / self.sample_seconds(spec)))
-
-    def probing_seconds(self, spec: JobSpec) -> float:
-        """Return the verifier's mean time in a round for the own-rows cosine, if the samples leave time for it."""
-        replicas = spec.parallelism.replicas
-        batch_size = spec.training.batch_size
-        if not spec.audits_only_after_records or replicas < MIN_COMPARED_UPDATES:
-            return 0.0
-        steps = max(MIN_PROBED_ROWS / batch_size, PROBED_SHARE * spec.usual_update_steps)
-        seconds = min(replicas, MAX_PROBED_UPDATES) * steps * _LAYER_GRADIENT_SHARE * self.audit_seconds(batch_size)
-        return min(seconds, PROBING_TIME_SHARE * (spec.rounds.seconds + spec.rounds.record_seconds))
+        shortest_round = spec.rounds.seconds if self.is_pool else 0
+        return self.count_rounds(spec) * max(delivering + recording, shortest_round)
 
     def audit_wait_seconds(self, spec: JobSpec) -> float:
-        """Return how long the workers wait for audits and evaluations in the whole job."""
+        """Return how long the workers wait for audits and evaluations in the whole job. No pay period delays them."""
         training = spec.training
         num_rounds = self.count_rounds(spec)
-        num_samples = count_early_samples(spec, num_workers=spec.num_slots, num_rounds=num_rounds)
-        replaying = num_samples * self.sample_seconds(spec)
         evaluating = count_evaluations(training) * self.validation_seconds(spec)
-
-        # The samples of all slots ripen together, and the replays of each such burst may fall a few records behind.
-        num_bursts = math.ceil(num_samples / spec.num_slots)
-        closing_rounds = num_samples / min(spec.verification.samples_per_record, spec.num_slots)
-        later_rounds = num_rounds - count_ripening_rounds(spec, num_rounds)
-        slack = MAX_RECORDS_BEHIND - 1
-        replay_rounds = min(closing_rounds + num_bursts * slack, later_rounds + slack)
-        free = self._free_seconds(spec)
-        waiting = max(0.0, replaying - replay_rounds * free, replaying + evaluating - (num_rounds + slack) * free)
+        free = self.stepping_seconds(spec) - num_rounds * self.merge_seconds(spec.parallelism.replicas)
+        waiting = max(0.0, evaluating - free)
 
         # These audits come before their records.
         step_audit_seconds = spec.parallelism.stages * self.audit_seconds(training.batch_size)
@@ -239,19 +197,13 @@ class SwarmWorkload(JobWorkload):
         usual = spec.usual_update_steps
         if usual == self.local_steps:  # The median worker has time to spare, in which a slower one goes on.
             usual = max(usual, self.count_steps_within(spec.training, spec.rounds.seconds))
-        pairs = zip(self._list_max_steps(), self.paces, strict=True)
+        max_steps = self.max_steps or (self.local_steps,) * len(self.paces)
+        pairs = zip(max_steps, self.paces, strict=True)
         return [min(most, max(1, int(pace * usual))) for most, pace in pairs]
-
-    def _list_max_steps(self) -> tuple[int, ...]:
-        return self.max_steps or (self.local_steps,) * len(self.paces)
 
     def _row_check_seconds(self) -> float:
         """Return how long the verifier counts the distinct rows of a gradient, which it computes on one sequence."""
         return self.parallelism.stages * self.compute_seconds(1, self.verifier)
-
-    def _free_seconds(self, spec: JobSpec) -> float:
-        """Return the time of a round in which the verifier does not merge."""
-        return self.stepping_seconds(spec) / self.count_rounds(spec) - self.merge_seconds(spec.parallelism.replicas)
 
     def _replay_seconds(self, batch_size: int) -> float:
         optimizing = self.inner_seconds(self.verifier) + self.optimizer_seconds() / self.local_steps
@@ -260,7 +212,7 @@ class SwarmWorkload(JobWorkload):
     def _step_checking_seconds(self, spec: JobSpec) -> float:
         num_updates = spec.round_kind.priced_replicas()
         per_update = self.check_seconds(spec.training.batch_size, spec.training.bits)
-        per_update += (self.merge_seconds(num_updates) + self.probing_seconds(spec)) / num_updates
+        per_update += self.merge_seconds(num_updates) / num_updates
         return self._step_auditing_seconds(spec) + per_update / spec.usual_update_steps
 
     def _all_update_bits(self, bits: GradientBits) -> float:

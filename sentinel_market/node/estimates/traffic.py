@@ -43,7 +43,7 @@ class JobTraffic:
 
     Attributes:
         worker: That of one slot.
-        verifier: That of each verifier.
+        verifier: That of the verifier.
         submitter: The upload of the data, and the download of the weights.
         egress: All downloads together, which the coordinator or its store sends.
     """
@@ -54,7 +54,7 @@ class JobTraffic:
     egress: float
 
 
-def estimate_traffic(spec: JobSpec, workload: JobWorkload, *, num_verifiers: int = 1) -> JobTraffic:
+def estimate_traffic(spec: JobSpec, workload: JobWorkload) -> JobTraffic:
     """Return the traffic of a job whose workers have the pace of this workload."""
     training = spec.training
     shape = spec.parallelism
@@ -86,7 +86,7 @@ def estimate_traffic(spec: JobSpec, workload: JobWorkload, *, num_verifiers: int
         down=(1 + spec.num_saves) * _WEIGHT_BYTES * spec.model.trained_in_stage(stages=1),
         up=spec.data.size + min(num_shards, spec.data.shards) * spec.data.shard_bytes,
     )
-    egress = spec.num_slots * worker.down + num_verifiers * verifier.down + submitter.down
+    egress = spec.num_slots * worker.down + verifier.down + submitter.down
     return JobTraffic(worker=worker, verifier=verifier, submitter=submitter, egress=egress)
 
 

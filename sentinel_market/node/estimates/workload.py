@@ -34,7 +34,7 @@ _DOWNLINK_PER_UPLINK: Final = 5
 _FLAGGED_SHARE: Final = 0.03
 """The share of honest steps that the EMA check flags for an audit."""
 _BRIEF_SECONDS: Final = 30
-"""A vote may wait this long for a part of an evaluation, however short the steps are."""
+"""A record may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """The round trips to pass a tensor on: its upload, its announcement and its download."""
 
@@ -47,11 +47,12 @@ class JobWorkload(Workload):
         hardware: The worker that sets the pace: the slowest, or in a swarm the median.
         paces: The speeds of a swarm's expected workers, relative to that worker.
         max_steps: The most steps in an update of each of those workers, in its class. By default, `local_steps`.
-        verifier: The slowest verifier.
+        verifier: The machine of the job's verifier.
         verifier_streaming: None if the verifier holds all layers.
         min_audit_seconds: A lower bound on a step's audit, for an estimate that does not know the verifier's machine.
-        shard_bytes: The size of a shard, if workers and verifiers download the rows of each update.
+        shard_bytes: The size of a shard, if the workers and the verifier download the rows of each update.
         chain_seconds: The time until a record that is sent is confirmed, and all parties have polled it.
+        is_pool: Whether a pool pays for the job. A swarm's round then never ends before its time.
     """
 
     hardware: Machine
@@ -61,6 +62,7 @@ class JobWorkload(Workload):
     min_audit_seconds: float = 0.0
     shard_bytes: int = 0
     chain_seconds: float = 0.0
+    is_pool: bool = False
     paces: tuple[float, ...] = (1.0,)
     max_steps: tuple[int, ...] = ()
 
@@ -251,7 +253,7 @@ def downlink(machine: Machine) -> int:
     return min(_DOWNLINK_PER_UPLINK * machine.uplink, machine.max_downlink or MAX_RATE)
 
 
-def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass, num_skipped: int = 0) -> Machine:
+def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass, num_skipped: int) -> Machine:
     """Return the machine that computes most slowly in a class, with the slowest link and disk of all these machines.
 
     Args:

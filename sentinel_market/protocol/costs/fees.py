@@ -20,15 +20,15 @@ from sentinel_market.protocol.costs.storage import (
     sharded_bytes,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.samples import count_priced_samples, count_rounds, settling_seconds
+from sentinel_market.protocol.pay_waits import count_periods, count_rounds, list_priced_staffings, settling_seconds
 
-# The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot, unpaid slot and verifier.
-_RECORD_GAS: Final = 170_000
+# The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot and unpaid slot.
+_RECORD_GAS: Final = 155_000
 _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000
-_VERIFIER_GAS: Final = 30_000
-# The gas of a sample: opening and closing it in two records, and `Market.settle`, which also pays each verifier.
-_SAMPLE_GAS: Final = 160_000
+# The gas of `Market.settle`, rounded up: a fixed part, and a part for each account that it settles.
+_SETTLE_GAS: Final = 135_000
+_ACCOUNT_GAS: Final = 40_000
 UNPAID_RECORDS: Final = 3
 """The records of a job that may pay for no step: the acceptance, the first roster and the last record."""
 _SETUP_SECONDS: Final = 10
@@ -38,16 +38,16 @@ _KEPT_CHECKPOINTS: Final = 3
 _GIGABYTE_DAY: Final = 10**9 * 86_400
 
 
-def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int, *, num_staffed: int) -> int:
-    """Return the gas cost of a round record that pays `num_staffed` replicas, for the verifier that sends it."""
+def record_cost(spec: JobSpec, gas_price: int, *, num_staffed: int) -> int:
+    """Return the verifier's gas cost of a round record that pays `num_staffed` replicas."""
     stage_gas = _SLOT_GAS * num_staffed + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - num_staffed)
-    gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
+    gas = _RECORD_GAS + stage_gas * spec.parallelism.stages
     return divide_up(gas * gas_price, 1_000_000)
 
 
-def samples_cost(num_samples: int, num_verifiers: int, gas_price: int) -> int:
-    """Return the gas cost of opening, closing and settling this many samples, for the verifier that sends them."""
-    gas = num_samples * (_SAMPLE_GAS + _VERIFIER_GAS * num_verifiers)
+def settling_cost(spec: JobSpec, gas_price: int, *, num_transactions: int) -> int:
+    """Return the verifier's gas cost of this many transactions, each of which settles the accounts of one replica."""
+    gas = num_transactions * (_SETTLE_GAS + _ACCOUNT_GAS * spec.parallelism.stages)
     return divide_up(gas * gas_price, 1_000_000)
 
 
@@ -57,16 +57,14 @@ def setup_seconds(spec: JobSpec) -> float:
     return _SETUP_SECONDS + num_bytes / _SETUP_BYTES_PER_SECOND
 
 
-def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, start_seconds: float) -> int:
+def min_start_fee(spec: JobSpec, gas_price: int, *, hourly_price: int, start_seconds: float) -> int:
     """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `start_seconds` of work."""
     seconds = setup_seconds(spec) + start_seconds
-    record = record_cost(spec, num_verifiers, gas_price, num_staffed=spec.parallelism.replicas)
+    record = record_cost(spec, gas_price, num_staffed=spec.parallelism.replicas)
     return UNPAID_RECORDS * record + step_price(hourly_price, seconds)
 
 
-def min_verifier_price(
-    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, busy_seconds: float
-) -> int:
+def min_verifier_price(spec: JobSpec, gas_price: int, *, hourly_price: int, busy_seconds: float) -> int:
     """Return the lowest price of a step for a verifier: its time, and a share of the gas of records and settlements.
 
     Args:
@@ -75,8 +73,9 @@ def min_verifier_price(
     num_staffed = spec.round_kind.priced_replicas()
     num_records = count_paid_records(spec, num_staffed)
     # Scaling the gas price gives the cost of all records, rounded up only once.
-    gas = record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=num_staffed)
-    gas += samples_cost(count_priced_samples(spec.by_class[-1]), num_verifiers, gas_price)
+    gas = record_cost(spec, num_records * gas_price, num_staffed=num_staffed)
+    num_transactions = max(count_settling_transactions(spec, count) for count in list_priced_staffings(spec))
+    gas += settling_cost(spec, gas_price, num_transactions=num_transactions)
     gas_share = divide_up(gas, spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
 
@@ -89,19 +88,26 @@ def count_paid_records(spec: JobSpec, num_staffed: int) -> int:
     return count_records(spec, step_seconds=planned_step_seconds(spec))
 
 
-def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:
+def count_settling_transactions(spec: JobSpec, num_staffed: int) -> int:
+    """Return how many transactions settle all pay: one for each pay period of a replica, or else for each record."""
+    if spec.round_kind.has_pay_periods:
+        return count_periods(spec.by_class[-1], num_staffed)
+    return count_paid_records(spec, num_staffed)
+
+
+def planned_storage_bytes(spec: JobSpec) -> int:
     """Return the storage quota of a job at the coordinator, over all parties."""
-    return plan_storage(spec).total(num_verifiers).size
+    return plan_storage(spec).total.size
 
 
-def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: int) -> int:
+def storage_fee(spec: JobSpec, seconds: int, storage_price: int) -> int:
     """Return the minimum storage fee, which includes the settling and the retention after the job's end.
 
     Args:
         seconds: The time from the posting of the job to its deadline.
     """
     byte_seconds = (
-        planned_storage_bytes(spec, num_verifiers) * (seconds + settling_seconds(spec) + KEEP_STEPS_SECONDS)
+        planned_storage_bytes(spec) * (seconds + settling_seconds(spec) + KEEP_STEPS_SECONDS)
         + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
         + (_KEPT_CHECKPOINTS + spec.num_saves) * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
         + spec.tokenizer_bytes * KEEP_RESULT_SECONDS

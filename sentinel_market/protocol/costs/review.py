@@ -53,7 +53,7 @@ class PriceComparison:
     Attributes:
         offered: What the job pays at most.
         usual: What the network's prices come to.
-        is_refundable: Whether the unspent part returns. Otherwise all is paid when the verifiers accept the job.
+        is_refundable: Whether the unspent part returns. Otherwise all is paid when the verifier accepts the job.
     """
 
     name: str
@@ -65,7 +65,7 @@ class PriceComparison:
 
 def pool_needs_judges(spec: JobSpec) -> bool:
     """Return whether a pool's job can record false steps. Their pay returns to the backers only by a slash."""
-    return spec.round_kind.holds_pay and not spec.audits_every_step
+    return spec.round_kind.has_pay_periods and not spec.audits_every_step
 
 
 def compare_prices(
@@ -82,8 +82,7 @@ def compare_prices(
         return []
     worker_price, verifier_price, start_fee = map(median_low, zip(*usual_prices, strict=True))
     terms = pool.terms
-    num_verifiers = len(pool.terms.verifiers)
-    storage_fee = fees.storage_fee(spec, num_verifiers, terms.deadline, storage_price)
+    storage_fee = fees.storage_fee(spec, terms.deadline, storage_price)
 
     def compare(name: str, offered: int, usual: int, count: int, *, is_refundable: bool) -> PriceComparison:
         overpayment = (offered - usual) * count
@@ -94,20 +93,19 @@ def compare_prices(
 
     return [
         compare("workers", terms.price, worker_price, terms.steps * terms.stages, is_refundable=True),
-        compare("verifiers", terms.verifier_price, verifier_price, terms.steps * num_verifiers, is_refundable=True),
-        compare("start fees", terms.start_fee, start_fee, num_verifiers, is_refundable=False),
+        compare("verifier", terms.verifier_price, verifier_price, terms.steps, is_refundable=True),
+        compare("start fee", terms.start_fee, start_fee, 1, is_refundable=False),
         compare("storage fee", terms.storage_fee, storage_fee, 1, is_refundable=True),
     ]
 
 
 def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price: int) -> tuple[int, int, int]:
     """Return a worker's price of a step, a verifier's, and the start fee, at the speed and price of a listing."""
-    # A mixed job pays its workers for the faster class, and its verifiers for the slower one.
+    # A mixed job pays its workers for the faster class, and its verifier for the slower one.
     class_seconds = [_compute_seconds(in_class, listing.machine) for in_class in spec.by_class]
     waiting = _waiting_seconds(spec, min(class_seconds))
     seconds = class_seconds[-1]
     hourly_price = listing.hourly_price
-    num_verifiers = len(terms.verifiers)
     # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
     busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
     busy_seconds += waiting / spec.min_replicas / 2  # It merges for only a part of the wait.
@@ -115,8 +113,8 @@ def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price:
     start_seconds = _START_STEPS * seconds * terms.stages
     return (
         step_price(hourly_price, min(class_seconds) + waiting),
-        fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds),
-        fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds),
+        fees.min_verifier_price(spec, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds),
+        fees.min_start_fee(spec, gas_price, hourly_price=hourly_price, start_seconds=start_seconds),
     )
 
 

@@ -15,9 +15,9 @@ from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import ParallelismSection, shard_rows
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
-from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
+from sentinel_market.protocol.messages import MAX_FINDINGS, MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
-from sentinel_market.protocol.settlement import MAX_RECORDS_BEHIND, OPEN_SAMPLES_PER_SLOT
+from sentinel_market.protocol.settlement import OPEN_PERIODS_PER_SLOT
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -34,16 +34,18 @@ KEEP_RESULT_SECONDS: Final = 30 * 86_400
 """A job's feed, its file, and its last, best and saved checkpoints stay this long after its end."""
 PLANNED_DROPS: Final = 4
 """The plan allows each stage to lose all its unrecorded work this many times, through a drop or a restart."""
-_MESSAGES_PER_ROUND: Final = 16
-"""A verifier's all-clears, votes, cut, findings, reports, validation losses and generated texts in one round."""
-_LEFT_OUT_UPDATES: Final = 3
-"""The left-out updates that a verifier keeps, to tell whether the job is damaged."""
+_MESSAGES_PER_ROUND: Final = 8
+"""The verifier's messages in one round: about the round, and with reports, validation losses and generated texts."""
+_CHECKED_UPDATES: Final = 8
+"""The updates that a verifier keeps outside the open pay periods: flags, suspects of damage and running replays."""
 _SWARM_WINDOW: Final = 2
 """The rounds of blobs that a swarm's worker stores: the current round, and a round whose record is unconfirmed."""
 _VERIFIER_MESSAGE_BYTES: Final = 8192
 """A verifier's messages have at most this mean size. The allowance also covers its manifests."""
-_VOTE_SLOT_BYTES: Final = 512
-"""The bytes that each slot adds to a verifier's votes in one round."""
+_ROUND_SLOT_BYTES: Final = 512
+"""The bytes that each slot usually adds to the verifier's messages in one round."""
+_FINDING_BYTES: Final = 6912
+"""The largest `Finding`, with two texts that are all escapes, and a full history of the EMA check."""
 _TOKEN_BYTES: Final = 20
 """Evidence has this much for each position of a sequence: the token, its target and its losses."""
 
@@ -73,8 +75,8 @@ class StoragePlan:
     Attributes:
         worker: The limit for one slot. Its worker may do all steps of the job.
         workers: The total of all honest workers, which the fee pays for.
-        verifier: The limit for each verifier.
-        takeover: A verifier's limit grows by this much whenever a slot is claimed again, which no plan can foresee.
+        verifier: The limit for the verifier.
+        takeover: The verifier's limit grows by this much whenever a slot is claimed again, which no plan can foresee.
     """
 
     submitter: Usage
@@ -83,9 +85,10 @@ class StoragePlan:
     verifier: Usage
     takeover: Usage
 
-    def total(self, num_verifiers: int) -> Usage:
-        """Return the sum over all parties."""
-        return self.submitter + self.workers + self.verifier * num_verifiers
+    @property
+    def total(self) -> Usage:
+        """The sum over all parties."""
+        return self.submitter + self.workers + self.verifier
 
 
 def plan_storage(spec: JobSpec) -> StoragePlan:
@@ -98,7 +101,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     # After the coordinator has lost its storage, any party may have to upload the data and two checkpoints again.
     restored = Usage(spec.data.size + 2 * checkpoint_bytes(spec))
 
-    one_round = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * _MESSAGES_PER_ROUND + Usage(_VOTE_SLOT_BYTES * num_slots)
+    one_round = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * _MESSAGES_PER_ROUND + Usage(_ROUND_SLOT_BYTES * num_slots)
     # Workers may use their whole time limit. Each claim and each drop ends two rounds early.
     num_rounds = count_records(spec, step_seconds=spec.rounds.step_seconds) + 2 * (1 + PLANNED_DROPS) * num_slots
     step_proofs = Usage(PROOF_BYTES, messages=1) * spec.parallelism.stages
@@ -122,7 +125,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         elif spec.round_kind.checkpoints_by_rounds:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
-        # A sample of each slot may fail. All reports of a stage and a class share one blob for the qualifying step.
+        # Each slot may be reported. All reports of a stage and a class share one blob for the qualifying step.
         num_evidence_steps = num_slots + min(num_replicas, spec.parallelism.stages * len(spec.classes))
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
     return StoragePlan(
@@ -140,7 +143,7 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     lost = PLANNED_DROPS * window
     sent = 2 * num_updates + lost  # A swarm's worker may be late in every second round.
     if spec.round_kind.merges_updates:
-        # Each record releases the updates of its round, and the verifiers restore lost checkpoints.
+        # Each record releases the updates of its round, and the verifier restores lost checkpoints.
         kept_updates = sent if spec.rounds.keep_history else 2 * window
         kept_bytes = kept_updates * _update_bytes(spec)
     else:
@@ -161,7 +164,7 @@ def _count_kept_steps(spec: JobSpec) -> int:
     """Return the most steps whose updates, or a swarm's merged updates, the coordinator holds at a time."""
     if spec.rounds.keep_history:
         return spec.training.steps
-    # Verifiers stop voting when their uploads are two intervals behind. By then one more round may be recorded, and
+    # The verifier waits when its uploads are two intervals behind. By then one more round may be recorded, and
     # the coordinator deletes only when the next record is confirmed. The workers may be another `window` steps ahead.
     window = max_unrecorded_steps(spec)
     round_steps = max_round_steps(spec) * spec.parallelism.replicas
@@ -208,7 +211,7 @@ def temporary_disk_bytes(spec: JobSpec) -> int:
 
 
 def verifier_disk_bytes(spec: JobSpec) -> int:
-    """Return the disk that a swarm's verifier needs for its blobs, samples, checkpoints and qualifying steps."""
+    """Return the disk that a swarm's verifier needs for its blobs, pay periods, checkpoints and qualifying steps."""
     if not spec.round_kind.merges_updates:
         return 0
     # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates.
@@ -218,20 +221,18 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments, with scales.
         stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 16 + 1)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
-    return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _samples_bytes(spec)
+    return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _periods_bytes(spec)
 
 
-def _samples_bytes(spec: JobSpec) -> int:
+def _periods_bytes(spec: JobSpec) -> int:
     """Return the disk for the updates that await a replay, each with its whole step, its rows and its weights."""
     training = spec.training
-    # A record can open a sample for each slot before it closes those beyond the limit.
-    num_open = (OPEN_SAMPLES_PER_SLOT + 1) * spec.num_slots
-    num_closed = MAX_RECORDS_BEHIND * min(spec.verification.samples_per_record, spec.num_slots)
-    num_kept = min(num_open + num_closed + _LEFT_OUT_UPDATES, training.steps)
+    # Just below the limit, every slot can still get a new account, which opens one more period.
+    num_open = (OPEN_PERIODS_PER_SLOT + 1) * spec.num_slots
+    num_kept = min(num_open + _CHECKED_UPDATES, training.steps)
 
     blobs = num_kept * spec.parallelism.stages * round_bytes(spec)
-    # Each update may be from another round, and the flagged updates need the weights of one more.
-    weights = (num_kept + 1) * _tensor_bytes(spec, stages=1, bits=32)
+    weights = num_kept * _tensor_bytes(spec, stages=1, bits=32)  # Each update may be from another round.
     shards_per_update = 1 + math.ceil(training.local_steps * training.batch_size / shard_rows(spec.model.seq_len))
     num_shards = min(num_kept * shards_per_update, spec.data.shards)
     return blobs + weights + num_shards * spec.data.shard_bytes
@@ -259,9 +260,9 @@ def evidence_bytes(spec: JobSpec) -> int:
     return 2 * _step_evidence_bytes(spec)
 
 
-def max_vote_bytes(num_slots: int) -> int:
-    """Return an upper bound on a vote: entries for each slot, and 8 kB of the EMA check's metrics."""
-    return 16_384 + 2400 * num_slots
+def max_round_message_bytes(num_slots: int) -> int:
+    """Return an upper bound on a `RoundMessage`: the EMA check's metrics, entries for each slot, and the findings."""
+    return 16_384 + 2400 * num_slots + _FINDING_BYTES * min(num_slots, MAX_FINDINGS)
 
 
 def count_neighbours(parallelism: ParallelismSection) -> int:
@@ -278,12 +279,10 @@ def count_worker_shares(num_slots: int) -> int:
     return 2 * num_slots + 1
 
 
-def find_storage_excess(
-    spec: JobSpec, num_verifiers: int, caps: StorageCaps, *, uploads_start: bool = True
-) -> Obstacle | None:
+def find_storage_excess(spec: JobSpec, caps: StorageCaps, *, uploads_start: bool = True) -> Obstacle | None:
     """Return an obstacle if the coordinator could refuse an upload of an honest party, so that no record would come.
 
-    Half of a job's cap is for its workers, and half for the submitter and the verifiers.
+    Half of a job's cap is for its workers, and half for the submitter and the verifier.
 
     Args:
         uploads_start: Whether a starting checkpoint has to be uploaded. The coordinator can copy one of any size.
@@ -296,9 +295,9 @@ def find_storage_excess(
     largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))
     # The workers' half has at most three shares for each slot, and the other half one share for each party.
     workers = plan.workers * 3
-    others = Usage(max(plan.verifier.size, plan.submitter.size), plan.verifier.messages) * (1 + num_verifiers)
+    others = Usage(max(plan.verifier.size, plan.submitter.size), plan.verifier.messages) * 2
     smaller = "less data, --method lora with a low --lora-rank"
-    shorter = "fewer --steps, workers or verifiers, or a coordinator with a higher --max-job-gb"
+    shorter = "fewer --steps or workers, or a coordinator with a higher --max-job-gb"
     needs = (
         (
             inputs,
@@ -313,9 +312,9 @@ def find_storage_excess(
             f"{smaller}, a smaller --batch-size, or a coordinator with a higher --max-blob-gb",
         ),
         (
-            max_vote_bytes(num_slots),
+            max_round_message_bytes(num_slots),
             MAX_MESSAGE_BYTES,
-            "bytes for a vote",
+            "bytes for the message of a round",
             "fewer workers",
         ),
         (

@@ -1,7 +1,7 @@
 """Plans a prepared run for the machines that are online, and prices it. Start at `quote.make_quote`.
 
 1. `planner` makes one plan for each compute class, and takes the cheapest. `listings` ranks and checks the machines,
-   and `verifiers` finds the verifiers that the job may have.
+   and `verifiers` finds the candidates for the job's verifier.
 2. `solo` has the defaults of a single replica, `swarm` those of several, and `defaults` the rules that they share.
 3. `pricing` sets the prices, the fees, the stake and the deadline.
 4. `summary` writes the text that the submitter reads.

@@ -66,7 +66,7 @@ class Ranking:
         needs = format_count(self.needed, self.role)
         problem = f"the job needs {needs}, and {len(self.listings)} of those online could take it"
         if not self.obstacles:
-            raise ConfigError(f"{problem}; try again later, or use fewer --stages or --num-verifiers")
+            raise ConfigError(f"{problem}; try again later, or use fewer --stages")
         [(obstacle, count)] = Counter(self.obstacles).most_common(1)
         raise ConfigError(f"{problem} ({obstacle.reason}: {count}); {obstacle.way_out}")
 
@@ -166,14 +166,12 @@ def find_worker_obstacle(request: JobRequest, plan: JobPlan, listing: Listing, *
     return pricing.find_price_excess(request.options, "price", pricing.worker_price(plan.spec, [listing]))
 
 
-def find_verifier_obstacle(request: JobRequest, plan: JobPlan, listing: Listing) -> Obstacle | None:
-    """Return an obstacle if a verifier could not check a planned job, or would not accept its terms."""
+def find_verifier_obstacle(request: JobRequest, plan: JobPlan) -> Obstacle | None:
+    """Return an obstacle if a plan's verifier could not check the job, or would not accept its terms."""
     return (
-        _find_shortage(plan.spec, listing, stages=1, disk_bytes=verifier_disk_bytes(plan.spec))
-        or machines.find_verifier_delay(plan.spec, listing.machine)
-        or pricing.find_price_excess(
-            request.options, "verifier_price", pricing.verifier_price(plan, listing, request.market)
-        )
+        _find_shortage(plan.spec, plan.verifier, stages=1, disk_bytes=verifier_disk_bytes(plan.spec))
+        or machines.find_verifier_delay(plan.spec, plan.verifier.machine)
+        or pricing.find_price_excess(request.options, "verifier_price", pricing.verifier_price(plan, request.market))
     )
 
 

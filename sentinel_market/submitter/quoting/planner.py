@@ -70,7 +70,7 @@ def _choose_plan(request: JobRequest) -> JobPlan:
     because it excludes no GPU, and lets each GPU train in its fastest class.
     """
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
-    pricing.parse_accounts("allowed_workers", request.options.allowed_workers)
+    pricing.parse_allowed_workers(request.options)
     verifiers = list_eligible_verifiers(request)
     classes = _list_classes(request, verifiers)
     plans = []
@@ -94,17 +94,16 @@ def _choose_plan(request: JobRequest) -> JobPlan:
 
 
 def _list_drawbacks(request: JobRequest, plans: Sequence[JobPlan], plan: JobPlan) -> tuple[int, ...]:
-    """Return a plan's sort key, in which speed, good verifiers, two classes and a full swarm outweigh the cost."""
+    """Return a plan's sort key, in which speed, a good verifier, two classes and a full swarm outweigh the cost."""
     terms = pricing.plan_terms(plan, request.options, request.market)
     # A swarm's time is estimated for all its replicas, so a plan with fewer workers only seems to be faster.
     fastest_seconds = min(other.seconds for other in plans if len(other.workers) >= len(plan.workers))
     is_slow = plan.seconds > max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * fastest_seconds)
-    has_avoided_verifier = any(is_avoided(request, account) for account in terms.verifiers)
-    has_busy_verifier = any(verifier.is_busy for verifier in plan.verifiers)
+    has_avoided_verifier = is_avoided(request, terms.verifier)
     is_mixed_and_fast = plan.spec.portable is not None and plan.seconds <= _MIXED_SLOWDOWN * fastest_seconds
     price = pricing.worker_price(plan.spec, plan.workers)
     cost = pricing.total_cost(terms, price, request.market.fee_bps)
-    return is_slow, has_avoided_verifier, has_busy_verifier, not is_mixed_and_fast, -len(plan.workers), cost
+    return is_slow, has_avoided_verifier, plan.verifier.is_busy, not is_mixed_and_fast, -len(plan.workers), cost
 
 
 def _list_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[ComputeClass]:
@@ -159,7 +158,7 @@ def _plan_in_classes(request: JobRequest, classes: Sequence[ComputeClass], eligi
         return Ranking(role=role, needed=needed, listings=members).without(exclusions)
 
     options = request.options
-    verifiers = collect("verifier", eligible, pricing.count_verifiers(options))
+    verifiers = collect("verifier", eligible, needed=1)
     workers = collect("worker", request.market.list_online("worker"), given_or(options.stages, 1))
     workers = replace(workers, num_replicas=options.replicas)
     # Compare costs with a verifier's machine. Verifiers are admitted, whereas anybody can list a false worker.
@@ -188,20 +187,21 @@ def _staff(
 ) -> JobPlan:
     """Plan for the best machines. If a machine cannot take the job, the next takes its place. Raises ConfigError."""
     while True:
-        plans = _draft_plans(request, classes, verifiers=verifiers.take(), workers=workers.take(), plausible=plausible)
+        [verifier] = verifiers.take()
+        plans = _draft_plans(request, classes, verifier=verifier, workers=workers.take(), plausible=plausible)
         for plan in plans:
-            unfit_verifiers = {item: listings.find_verifier_obstacle(request, plan, item) for item in plan.verifiers}
+            verifier_obstacle = listings.find_verifier_obstacle(request, plan)
             stake = pricing.choose_stake(plan, request.options, request.market)
             unfit_workers = {
                 item: listings.find_worker_obstacle(request, plan, item, stake=stake) for item in plan.workers
             }
-            if not any((unfit_verifiers | unfit_workers).values()):
+            if not verifier_obstacle and not any(unfit_workers.values()):
                 _require_acceptable(request, plan)
                 return plan
-        # No microbatch size fits all machines. Replace verifiers first, because a slow verifier makes workers wait,
+        # No microbatch size fits all machines. Replace the verifier first, because a slow one makes workers wait,
         # which raises their price and can make them seem unfit.
-        if any(unfit_verifiers.values()):
-            verifiers = verifiers.without(unfit_verifiers)
+        if verifier_obstacle:
+            verifiers = verifiers.without({verifier: verifier_obstacle})
         else:
             workers = workers.without(unfit_workers)
 
@@ -210,12 +210,12 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     """Raise ConfigError if the network would refuse the job's size, terms or deadline, or a pool lacks judges."""
     spec = plan.spec
     market = request.market
-    obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
+    obstacle = find_storage_excess(spec, market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
     terms = pricing.plan_terms(plan, request.options, market)
     if request.options.crowdfund and pool_needs_judges(spec):
-        require_judges(spec, market.describe_court(spec), terms.verifiers)
+        require_judges(spec, market.describe_court(spec), terms.verifier)
     duration = pricing.default_duration(plan)
     max_duration = market.bounds.max_duration
     if spec.training.has_local_steps and request.options.deadline_hours is None and duration > max_duration:
@@ -231,14 +231,16 @@ def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Ma
     options = request.options
     workload_type = SwarmWorkload if options.replicas > 1 else JobWorkload
     workload = draft_workload(request, compute_class, machine)
-    return workload_type(**vars(workload), verifier=machine, chain_seconds=request.market.chain_seconds)
+    return workload_type(
+        **vars(workload), verifier=machine, chain_seconds=request.market.chain_seconds, is_pool=bool(options.crowdfund)
+    )
 
 
 def _draft_plans(
     request: JobRequest,
     classes: Sequence[ComputeClass],
     *,
-    verifiers: tuple[Listing, ...],
+    verifier: Listing,
     workers: tuple[Listing, ...],
     plausible: Sequence[Listing],
 ) -> Iterator[JobPlan]:
@@ -250,9 +252,8 @@ def _draft_plans(
     # A single replica waits for its slowest worker, whereas a swarm is planned for its median worker.
     num_skipped = (len(workers) - 1) // 2 if request.options.replicas > 1 else 0
     worker = slowest_machine(workers, compute_class, num_skipped)
-    verifier = slowest_machine(verifiers, compute_class)
     # This workload decides the size of a microbatch.
-    sizing_workload = replace(_make_workload(request, compute_class, worker), verifier=verifier)
+    sizing_workload = replace(_make_workload(request, compute_class, worker), verifier=verifier.machine)
     if sizing_workload.is_swarm:  # A microbatch must also keep the fastest GPU busy, so skip all slower workers.
         sizing_workload = replace(
             sizing_workload, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1)
@@ -265,17 +266,19 @@ def _draft_plans(
         write_spec = partial(solo.write_spec, request, compute_class)
 
     def fit(spec: TrainSpec) -> JobWorkload:
-        workload = job_workload(spec, worker, verifier)
+        workload = job_workload(spec, worker, verifier.machine)
         size = spec.training.batch_size
         seconds = [listings.on_worker(workload, item, compute_class).compute_seconds(size) for item in workers]
         paces = tuple(workload.compute_seconds(size) / own for own in seconds)
-        return replace(workload, chain_seconds=sizing_workload.chain_seconds, paces=paces)
+        return replace(
+            workload, chain_seconds=sizing_workload.chain_seconds, is_pool=sizing_workload.is_pool, paces=paces
+        )
 
     for draft in draft_specs(sizing_workload, request.options, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if sizing_workload.is_swarm else solo.add_rounds
         spec = add_rounds(fit(draft), draft, request.options)
         if len(classes) > 1:
-            spec = _add_portable_class(spec, classes[1], verifier)
+            spec = _add_portable_class(spec, classes[1], verifier.machine)
         spec = spec.checked()
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.market))
         lower_median = (len(able) - 1) // 2
@@ -283,10 +286,9 @@ def _draft_plans(
         medians = able[lower_median : upper_median + 1]
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
         workload = replace(with_kept_layers(spec, fit(spec)), max_steps=max_steps)
-        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
+        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifier=verifier, median_workers=medians)
         if sizing_workload.is_swarm:
             plan = swarm.without_outliers(request, plan)
-            plan = replace(plan, spec=swarm.fit_samples(workload, spec))
         yield plan
 
 

@@ -1,4 +1,4 @@
-"""Sets the terms of a job: its prices, fees, stake, verifiers and deadline. All functions are pure.
+"""Sets the terms of a job: its prices, fees, stake, verifier and deadline. All functions are pure.
 
 All workers of a job get one price for a step, which comes from the listings. Amounts are in base units.
 """
@@ -17,10 +17,9 @@ from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_recor
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Terms, coordinator_fee
-from sentinel_market.protocol.samples import count_samples
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.cost import Cost, split_cost
-from sentinel_market.submitter.options import MAX_VERIFIERS, Options
+from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.request import JobPlan, MarketState
 from sentinel_market.train.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
@@ -44,10 +43,6 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
         ConfigError: An option is malformed, or outside the bounds of the network.
     """
     spec = plan.spec
-    verifiers = plan.verifier_accounts
-    # All verifiers are paid alike, so the most expensive verifier sets the price and the start fee.
-    asked_verifier_price = max(verifier_price(plan, listing, market) for listing in plan.verifiers)
-
     max_duration = market.bounds.max_duration
     usual_duration = min(max_duration, max(_DAY, default_duration(plan)))
     if options.deadline_hours is None:
@@ -59,17 +54,15 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
         stages=spec.parallelism.stages,
         replicas=spec.parallelism.replicas,
         steps=spec.training.steps,
-        threshold=given_or(options.threshold, len(verifiers) // 2 + 1),
         deadline=duration,
-        samples_per_record=spec.verification.samples_per_record,
-        verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
+        verifier_price=given_or(_parse_amount_option(options, "verifier_price"), verifier_price(plan, market)),
         price=_choose_price(plan, options, market),
-        start_fee=max(_start_fee(plan, listing, market) for listing in plan.verifiers),
-        storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, market.storage_price),
+        start_fee=_start_fee(plan, market),
+        storage_fee=fees.storage_fee(spec, duration + _POSTING_SECONDS, market.storage_price),
         stake=choose_stake(plan, options, market),
         deposit=market.min_deposit,
-        verifiers=verifiers,
-        allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
+        verifier=plan.verifier.account,
+        allowed_workers=parse_allowed_workers(options),
     )
     terms = _fit_budget(plan, terms, options, fee_bps=market.fee_bps)
     if options.stake is None:
@@ -84,11 +77,6 @@ def default_duration(plan: JobPlan) -> float:
         return _DEADLINE_MARGIN * plan.longest_seconds
     wait_for_data = _DAY if plan.spec.data.shards else 0
     return 10 * plan.seconds + wait_for_data
-
-
-def count_verifiers(options: Options) -> int:
-    """Return how many verifiers the job has."""
-    return len(options.verifiers) or given_or(options.num_verifiers, 1)
 
 
 def worker_price(spec: JobSpec, workers: Sequence[Listing]) -> int:
@@ -120,19 +108,19 @@ def newcomer_price(plan: JobPlan) -> int:
     return max(rates.step_price(asked, seconds[0]), rates.step_price(accepted, seconds[-1]))
 
 
-def verifier_price(plan: JobPlan, listing: Listing, market: MarketState) -> int:
-    """Return the price of a step that a verifier asks, by the same functions as the verifier."""
-    seconds = machines.verifier_seconds(plan.spec, listing.machine)
+def verifier_price(plan: JobPlan, market: MarketState) -> int:
+    """Return the price of a step that the plan's verifier asks, by the same functions as the verifier."""
+    verifier = plan.verifier
+    seconds = machines.verifier_seconds(plan.spec, verifier.machine)
     return fees.min_verifier_price(
-        plan.spec, len(plan.verifiers), market.gas_price, hourly_price=listing.hourly_price, busy_seconds=seconds
+        plan.spec, market.gas_price, hourly_price=verifier.hourly_price, busy_seconds=seconds
     )
 
 
-def _start_fee(plan: JobPlan, listing: Listing, market: MarketState) -> int:
-    seconds = machines.verifier_start_seconds(plan.spec, listing.machine)
-    return fees.min_start_fee(
-        plan.spec, len(plan.verifiers), market.gas_price, hourly_price=listing.hourly_price, start_seconds=seconds
-    )
+def _start_fee(plan: JobPlan, market: MarketState) -> int:
+    verifier = plan.verifier
+    seconds = machines.verifier_start_seconds(plan.spec, verifier.machine)
+    return fees.min_start_fee(plan.spec, market.gas_price, hourly_price=verifier.hourly_price, start_seconds=seconds)
 
 
 def find_price_excess(options: Options, name: str, price: int) -> Obstacle | None:
@@ -166,13 +154,12 @@ def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
         terms,
         job_file=job_file,
         deadline=now + terms.deadline,
-        verifiers=tuple(sorted(terms.verifiers, key=str.lower)),
         allowed_workers=tuple(sorted(terms.allowed_workers, key=str.lower)),
     )
 
 
 def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
-    """Return the cost of all steps at a price, with verifiers and fees. At the job's own price this is the budget."""
+    """Return the cost of all steps at a price, with the verifier and fees. At the job's price this is the budget."""
     pay = price * terms.stages * terms.steps + total_verifier_pay(terms)
     return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
 
@@ -181,20 +168,20 @@ def estimate_cost(plan: JobPlan, terms: Terms, market: MarketState) -> Cost:
     """Return a job's cost if the planned workers do all steps. Its total is the budget."""
     num_staffed = max(plan.spec.min_replicas, len(plan.workers) // terms.stages)
     num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
-    num_verifiers = len(terms.verifiers)
-    gas = num_records * record_cost(plan.spec, num_verifiers, market.gas_price, num_staffed=num_staffed)
-    gas += fees.samples_cost(count_samples(plan.spec, num_staffed), num_verifiers, market.gas_price)
+    num_transactions = fees.count_settling_transactions(plan.spec, num_staffed)
+    gas = num_records * record_cost(plan.spec, market.gas_price, num_staffed=num_staffed)
+    gas += fees.settling_cost(plan.spec, market.gas_price, num_transactions=num_transactions)
     return split_cost(
         total_cost(terms, terms.price, market.fee_bps),
         workers=terms.price * terms.stages * terms.steps,
-        verifiers=total_verifier_pay(terms),
+        verifier=total_verifier_pay(terms),
         gas=gas,
     )
 
 
 def total_verifier_pay(terms: Terms) -> int:
-    """Return the pay of all verifiers for all steps, with their start fees."""
-    return (terms.verifier_price * terms.steps + terms.start_fee) * len(terms.verifiers)
+    """Return the verifier's pay for all steps, with its start fee."""
+    return terms.verifier_price * terms.steps + terms.start_fee
 
 
 def _max_stake(terms: Terms, market: MarketState) -> int:
@@ -210,7 +197,7 @@ def choose_stake(plan: JobPlan, options: Options, market: MarketState) -> int:
     """
     spec = plan.spec
     steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
-    if spec.round_kind.holds_pay:
+    if spec.round_kind.has_pay_periods:
         price = _choose_price(plan, options, market)
         steps = min(steps, math.ceil(steps * _DAY / plan.seconds))
     else:
@@ -228,7 +215,7 @@ def _fit_budget(plan: JobPlan, terms: Terms, options: Options, *, fee_bps: int) 
     if budget is None or total_cost(terms, terms.price, fee_bps) <= budget:
         return terms
     lowest_price = max(1, worker_price(plan.spec, plan.workers)) if options.price is None else terms.price
-    # Solve `total_cost` for the worker's price: take out the fees, and then the verifiers' pay.
+    # Solve `total_cost` for the worker's price: take out the fees, and then the verifier's pay.
     pay = (budget - terms.storage_fee) * _BPS // (_BPS + fee_bps)
     price = (pay - total_verifier_pay(terms)) // (terms.steps * terms.stages)
     if price >= lowest_price:
@@ -246,14 +233,11 @@ def _fit_budget(plan: JobPlan, terms: Terms, options: Options, *, fee_bps: int) 
 def _require_within_bounds(terms: Terms, market: MarketState) -> None:
     """Raise ConfigError for the first of the job's terms that is outside the range that the network accepts."""
     bounds = market.bounds
-    num_verifiers = len(terms.verifiers)
     # Each entry holds a value, its minimum and its maximum.
     numbers = {
         "stages": (terms.stages, 1, bounds.max_stages),
         "replicas": (terms.replicas, 1, bounds.max_slots // terms.stages),
         "steps": (terms.steps, 1, bounds.max_steps),
-        "the number of verifiers": (num_verifiers, 1, MAX_VERIFIERS),
-        "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
         "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
         "the deadline in seconds": (terms.deadline, 60, bounds.max_duration),
     }
@@ -262,14 +246,10 @@ def _require_within_bounds(terms: Terms, market: MarketState) -> None:
         "verifier_price": (terms.verifier_price, 0, bounds.max_price),
         "stake": (terms.stake, market.min_stake, _max_stake(terms, market)),
     }
-    limited_by = {
-        "threshold": "the number of verifiers allows",
-        "stake": "this network and the slot's pay allow",
-    }
     for name, (value, lowest, highest) in (numbers | amounts).items():
         if not lowest <= value <= highest:
             show = format_amount if name in amounts else str
-            source = limited_by.get(name, "this network takes")
+            source = "this network and the slot's pay allow" if name == "stake" else "this network takes"
             raise ConfigError(f"{name} is {show(value)}; {source} {show(lowest)} to {show(highest)}")
 
 
@@ -281,11 +261,11 @@ def _parse_amount_option(options: Options, name: str) -> int | None:
         raise ConfigError(f"{name}: {error}") from None
 
 
-def parse_accounts(name: str, texts: Sequence[str]) -> tuple[str, ...]:
-    """Return the accounts that an option names, with their checksums. Raises ConfigError."""
-    accounts = tuple(map(parse_address, texts))
+def parse_allowed_workers(options: Options) -> tuple[str, ...]:
+    """Return the accounts of the option `allowed_workers`, with their checksums. Raises ConfigError."""
+    accounts = tuple(map(parse_address, options.allowed_workers))
     if ZERO_ADDRESS in accounts:
-        raise ConfigError(f"{name} contains the zero address; use a real account")
+        raise ConfigError("allowed_workers contains the zero address; use a real account")
     if len(set(accounts)) < len(accounts):
-        raise ConfigError(f"{name} lists an account twice; remove the duplicate")
+        raise ConfigError("allowed_workers lists an account twice; remove the duplicate")
     return accounts

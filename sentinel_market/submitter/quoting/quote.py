@@ -14,7 +14,6 @@ from sentinel_market.estimates.workload import download_bytes
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.samples import count_rounds
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
@@ -46,7 +45,7 @@ class Quote(TrainPlan):
 
     Attributes:
         spec: The public job file. For a model in a local folder, its digest is a placeholder until the job is posted.
-        terms: The prices, fees, stake and verifiers. The deadline counts from the posting.
+        terms: The prices, fees, stake and verifier. The deadline counts from the posting.
         plan: The machines behind the estimates.
         fingerprint: The digest of the user's request. Unlike the job file, it does not depend on who is online, so it
             recognizes a repeated command.
@@ -101,13 +100,13 @@ class EarlierJob(EarlierRun):
         blobs: The checkpoint. It is empty if the coordinator stores the checkpoint, and will copy it.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         poster: The account that may close the job: its submitter, or the organizer of its pool.
-        absent: Its verifiers that are out of contact, or have refused it.
+        absent_verifier: Its verifier, if that is out of contact or has refused it.
     """
 
     job: Job | None = field(default=None, repr=False)
     allowed_workers: tuple[str, ...] = ()
     poster: str | None = None
-    absent: tuple[str, ...] = ()
+    absent_verifier: str = ""
 
 
 def make_quote(
@@ -129,7 +128,7 @@ def make_quote(
     market = replace(market, is_model_private=is_private)
     request = JobRequest(**vars(run.request), market=market)
     if earlier:
-        request = replace(request, absent_verifiers=earlier.absent, uploads_start=bool(earlier.blobs))
+        request = replace(request, absent_verifier=earlier.absent_verifier, uploads_start=bool(earlier.blobs))
     options = request.options
     plan = plan_job(request)
     tokenizer = pack_tokenizer(model, run.source) if options.crowdfund else b""
@@ -139,7 +138,7 @@ def make_quote(
     terms = plan_terms(plan, options, market)
     pool = plan_pool(request, plan, terms, source=run.source, tokenizer=tokenizer) if tokenizer else None
 
-    warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market), *check_samples(plan.spec)]
+    warnings = [*_check_model(request, restriction), *_check_times(plan, terms, market)]
     job = earlier.job if earlier else None
     if pool and job:
         require_ended(job)
@@ -163,10 +162,11 @@ def quote_continuation(
     """Quote a job that continues a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     changes = dict(changes)
     # An inherited option is reset if it could contradict a changed option.
-    if changes.get("verifiers") or changes.get("num_verifiers"):
-        changes = {"num_verifiers": None, "threshold": None} | changes
-    if changes.get("replicas", earlier.spec.parallelism.replicas) != 1:
-        changes = {"round_steps": None, "num_audits": None} | changes
+    is_swarm = changes.get("replicas", earlier.spec.parallelism.replicas) != 1
+    if is_swarm:
+        changes = {"round_steps": None} | changes
+    if is_swarm != earlier.spec.is_swarm:  # The two kinds of job count their audits differently.
+        changes = {"num_audits": None} | changes
     if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
     derived = [name for name in ("steps", "learning_rate") if changes.get(name) is None]
@@ -203,24 +203,10 @@ def _check_model(request: JobRequest, restriction: str) -> list[str]:
     return warnings
 
 
-def check_samples(spec: JobSpec) -> list[str]:
-    """Return a warning if a swarm ends before its records can close a sample of each slot."""
-    if not spec.round_kind.holds_pay or spec.audits_every_step:
-        return []
-    num_closed = spec.verification.samples_per_record * count_rounds(spec, spec.parallelism.replicas)
-    if num_closed >= spec.num_slots:
-        return []
-    return [
-        f"The verifier can audit at most {num_closed} of the {spec.num_slots} workers before the job ends. The others "
-        "wait for their pay, and a cheat among them can harm the model until then; use fewer --replicas, or a shorter "
-        "--round-seconds."
-    ]
-
-
-def _check_periods(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:
+def _check_times(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:
     """Return warnings if the job has to wait, or needs more time than its deadline or the grace period allows."""
     warnings = []
-    if any(listing.is_busy for listing in plan.workers + plan.verifiers):
+    if any(listing.is_busy for listing in (*plan.workers, plan.verifier)):
         warnings.append("Machines that the job needs are busy, so it will wait for them.")
     num_online = sum(worker in market.online for worker in plan.workers)
     if num_online < terms.stages * terms.replicas:

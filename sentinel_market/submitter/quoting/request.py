@@ -95,13 +95,13 @@ class JobRequest(TrainRequest):
     """The trainer's request, with the market's options and the network that is to run it.
 
     Attributes:
-        absent_verifiers: The verifiers that have failed the earlier job. They are chosen only if no other can serve.
+        absent_verifier: The verifier that has failed the earlier job, if any. It is chosen only if no other can serve.
         uploads_start: Whether this machine has to upload the starting checkpoint, if the job has one.
     """
 
     options: Options
     market: MarketState
-    absent_verifiers: tuple[str, ...] = ()
+    absent_verifier: str = ""
     uploads_start: bool = True
 
 
@@ -117,13 +117,8 @@ class JobPlan:
     workload: JobWorkload
     spec: JobSpec
     workers: tuple[Listing, ...]
-    verifiers: tuple[Listing, ...]
+    verifier: Listing
     median_workers: tuple[Listing, ...]
-
-    @property
-    def verifier_accounts(self) -> tuple[str, ...]:
-        """The accounts of the chosen verifiers."""
-        return tuple(listing.account for listing in self.verifiers)
 
     @property
     def seconds(self) -> float:

@@ -9,11 +9,9 @@ from sentinel_market.estimates.workload import loading_seconds
 from sentinel_market.node.estimates.judges import list_able_judges
 from sentinel_market.node.estimates.machines import UNLIMITED_LINK
 from sentinel_market.node.estimates.traffic import estimate_traffic
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.pay_waits import SLOTS_PER_DEVICE, count_replays, pay_wait_seconds, settling_seconds
 from sentinel_market.protocol.rounds import audited_share
-from sentinel_market.protocol.samples import count_samples, pay_wait_seconds, settling_seconds
-from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.pricing import estimate_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.utils.amounts import show_amount
@@ -31,17 +29,16 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     payment = "Backers pay that" if request.options.crowdfund else "You pay that now"
     topics: dict[str, list[str]] = {
         "Model": [],
-        "Data": [f"Your data can be read by the coordinator, the verifiers, and {readers}."],
+        "Data": [f"Your data can be read by the coordinator, the verifier and its judges, and {readers}."],
         "Workers": [
             f"{terms.stages * terms.replicas} on {plan.workload.worker.device}, in the class {spec.describe_classes()}."
         ],
-        "Verifiers": list(terms.verifiers),
-        "Audits": _describe_audits(spec, market),
+        "Verifier": [terms.verifier],
+        "Audits": _describe_audits(plan, market),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
-        "Traffic": _describe_traffic(plan, num_verifiers=len(terms.verifiers), seconds=seconds),
+        "Traffic": _describe_traffic(plan, seconds=seconds),
         "Price": [
-            f"At most {estimate_cost(plan, terms, market)}, "
-            f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
+            f"At most {estimate_cost(plan, terms, market)}, of which {show_amount(terms.start_fee)} is non-refundable.",
             f"{payment}, and what the job does not spend is refunded.",
             f"Every worker gets {show_amount(terms.price)} for a step, and stakes {show_amount(terms.stake)}.",
         ],
@@ -60,10 +57,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         topics["Data"].append("Its shards are uploaded while the job trains, so keep this command running.")
     if spec.is_swarm:
         topics["Time"].append(f"Workers have {format_duration(spec.rounds.seconds)} for a round.")
-        topics["Audits"].append(
-            f"A worker waits about {format_duration(pay_wait_seconds(spec))} for its pay. Settling goes on for about "
-            f"{format_duration(settling_seconds(spec))} after the end, but you can pull the result before."
-        )
+        topics["Audits"] += _describe_pay_waits(plan)
     share = plan.workload.computing_share(spec)
     if share < _EFFICIENT_SHARE:
         topics["Time"].append(
@@ -72,11 +66,12 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     return topics
 
 
-def _describe_traffic(plan: JobPlan, *, num_verifiers: int, seconds: int) -> list[str]:
-    traffic = estimate_traffic(plan.spec, plan.workload, num_verifiers=num_verifiers)
+def _describe_traffic(plan: JobPlan, *, seconds: int) -> list[str]:
+    traffic = estimate_traffic(plan.spec, plan.workload)
     own = traffic.submitter
     return [
-        f"A worker has about {traffic.worker.describe(seconds)}, and a verifier {traffic.verifier.describe(seconds)}.",
+        f"A worker has about {traffic.worker.describe(seconds)}, "
+        f"and the verifier {traffic.verifier.describe(seconds)}.",
         f"You upload {format_gigabytes(own.up)} of data and download {format_gigabytes(own.down)}.",
         f"The network's egress is {format_gigabytes(traffic.egress)}.",
     ]
@@ -101,26 +96,45 @@ def _name_longest_wait(plan: JobPlan) -> str:
         "the optimizer or other stages (see --batch-size)": with_optimizer - with_streaming,
         "their links (see --bits)": with_link - with_optimizer,
         "the merge and the record of each round (see --local-steps)": with_records - with_link,
-        "the verifiers' audits, evaluations and transfers": with_checks - with_records,
+        "the verifier's audits, evaluations and transfers": with_checks - with_records,
     }
     return max(waits, key=lambda cause: waits[cause])
 
 
-def _describe_audits(spec: JobSpec, market: MarketState) -> list[str]:
+def _describe_pay_waits(plan: JobPlan) -> list[str]:
+    """Return how long a swarm's pay is held, and a note if its verifier has fewer devices than advised."""
+    spec = plan.spec
+    num_devices = plan.verifier.machine.num_devices
+    sentences = [
+        f"A worker waits about {format_duration(pay_wait_seconds(spec, num_devices))} for its pay.",
+        f"Settling goes on for about {format_duration(settling_seconds(spec, num_devices))} after the end, "
+        "but you can pull the result before.",
+    ]
+    if spec.num_slots > SLOTS_PER_DEVICE * num_devices:
+        sentences.append(
+            f"The verifier has {format_count(num_devices, 'device')} for {spec.num_slots} slots, and one card for "
+            f"{SLOTS_PER_DEVICE} slots is advised. Too few delay the pay, and can then keep newcomers out."
+        )
+    return sentences
+
+
+def _describe_audits(plan: JobPlan, market: MarketState) -> list[str]:
+    spec = plan.spec
     if spec.audits_every_step:
-        sentences = ["Every step is audited: a verifier replays it bit for bit."]
+        sentences = ["Every step is audited: the verifier replays it bit for bit."]
     else:
-        if spec.round_kind.holds_pay:
-            audits = format_count(count_samples(spec, spec.parallelism.replicas), "audit")
-            audited = f"Pay is held until a random sample of its steps has passed, which takes about {audits} in all"
+        if spec.round_kind.has_pay_periods:
+            num_replays = count_replays(spec, spec.parallelism.replicas, plan.verifier.machine.num_devices)
+            audits = format_count(num_replays, "audit")
+            audited = f"Pay is held until a random update of its period has passed, which takes about {audits} in all"
         else:
             percent = min(99, max(1, round(100 * audited_share(spec))))
             audited = f"About {percent} % of the steps are audited"
         sentences = [f"{audited}. That deters skipped work, but a backdoor could slip through without `--audit all`."]
     court = market.describe_court(spec)
-    num_judges = min(len(list_able_judges(in_class, court)) for in_class in spec.by_class)
+    num_judges = min(len(list_able_judges(in_class, court, plan.verifier.account)) for in_class in spec.by_class)
     if len(court.slashing) < len(spec.classes):
         sentences.append("A cheat is dropped, but not slashed: this network has no slashing in this class.")
-    elif num_judges <= market.countersignatures:  # The reporter cannot countersign.
-        sentences.append("A cheat is dropped, but not slashed: too few verifiers could replay a report in time.")
+    elif num_judges < market.countersignatures:
+        sentences.append("A cheat is dropped, but not slashed: too few judges could replay a report in time.")
     return sentences

@@ -19,6 +19,7 @@ from sentinel_market.protocol.costs.review import pool_needs_judges
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, MAX_ROUND_SECONDS, REPLAY_SHARE, max_round_seconds
 from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
 from sentinel_market.submitter.quoting.pricing import asked_price, newcomer_price, worker_price
@@ -27,7 +28,9 @@ from sentinel_market.train.planning.hyperparameters import MIN_SWARM_ROUNDS
 from sentinel_market.utils.errors import SpecError
 
 _ROUND_SECONDS: Final = (10, 20, 30, 45, 60, 90, 120, 180, 300, 450, 600, 900, 1200, 1500, MAX_ROUND_SECONDS)
-"""The candidate times of a round. No default is shorter, since the estimates leave out small delays."""
+"""The candidate times of a round. The first is also the usual minimum, since the estimates leave out small delays."""
+_MIN_POOL_ROUND_SECONDS: Final = 3
+"""A pool's round never ends before its time, so its default allows less for those delays."""
 _LONG_ROUND_SECONDS: Final = range(2 * MAX_ROUND_SECONDS, MAX_LOCAL_ROUND_SECONDS + 1, MAX_ROUND_SECONDS)
 """Further candidates.
 
@@ -61,18 +64,19 @@ def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWo
 
 
 def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobSpec:
-    """Return the job file with the time of its rounds. `fit_samples` completes its audits."""
+    """Return the job file with the time of its rounds."""
     assert isinstance(workload, SwarmWorkload)
     training = spec.training
     if not training.has_local_steps:
         needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, steps=1)
     else:
         needed = workload.update_seconds(training.batch_size, training.bits, training.local_steps / _MAX_PACE)
-    wanted_seconds = max(_ROUND_SECONDS[0], math.ceil(needed))
+    shortest = _MIN_POOL_ROUND_SECONDS if workload.is_pool else _ROUND_SECONDS[0]
+    wanted_seconds = max(shortest, math.ceil(needed))
     seconds = options.round_seconds or min(wanted_seconds, max_round_seconds(training.local_steps))
     steps = workload.count_update_steps(training, seconds)
     rounds = plan_rounds(workload, spec, options, round_steps=steps, round_seconds=seconds)
-    return make_job(workload, spec, options, rounds=rounds, num_audits=0)
+    return make_job(workload, spec, options, rounds=rounds, num_audits=PERIODS_PER_SLOT)
 
 
 def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
@@ -97,13 +101,6 @@ def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
     if len(workers) < spec.parallelism.stages:
         return plan  # The planner's own checks will name the obstacle.
     return replace(plan, workers=workers)
-
-
-def fit_samples(workload: JobWorkload, job: JobSpec) -> JobSpec:
-    """Return the job whose records close as many samples as the verifier replays in a round, up to one per slot."""
-    assert isinstance(workload, SwarmWorkload)
-    count = min(workload.count_fitting_samples(job), job.num_slots)
-    return replace(job, verification=replace(job.verification, samples_per_record=count))
 
 
 def _first_fast_choice(seconds: dict[JobSpec, float]) -> JobSpec:
@@ -155,7 +152,6 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
         """Return a job and its seconds for each sequence."""
         fitted = replace(workload, local_steps=local_steps)
         job = add_rounds(fitted, _draft_spec(replace(request, lengths=None), compute_class, fitted), options)
-        job = fit_samples(fitted, job)
         return job, fitted.training_seconds(job) / (job.training.steps * job.training.batch_size)
 
     choices: dict[JobSpec, float] = {}

@@ -1,4 +1,4 @@
-"""Finds the admitted verifiers that a job may have. All functions are pure."""
+"""Finds the candidates for a job's verifier. All functions are pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
-from sentinel_market.submitter.quoting.pricing import parse_accounts
+from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.quoting.request import JobRequest
 from sentinel_market.utils.errors import ConfigError
 
@@ -17,29 +17,30 @@ def order_by_load(admitted: Sequence[str], recent_jobs: Sequence[Job]) -> tuple[
     load: Counter[str] = Counter()
     last_named: dict[str, int] = {}
     for job in sorted(recent_jobs, key=lambda job: job.number):
-        last_named |= dict.fromkeys(job.terms.verifiers, job.number)
+        last_named[job.terms.verifier] = job.number
         if not job.has_ended:
-            load.update(job.terms.verifiers)
+            load[job.terms.verifier] += 1
     return tuple(sorted(admitted, key=lambda account: (load[account], last_named.get(account, 0))))
 
 
 def list_eligible_verifiers(request: JobRequest) -> list[Listing]:
-    """Return the verifiers that the options name, or else all that are admitted and online, the least loaded first.
+    """Return the verifier that the options name, or else all that are admitted and online, the least loaded first.
 
     Raises:
-        ConfigError: A named verifier is not admitted or not online, or no admitted verifier is online.
+        ConfigError: The named verifier is not admitted or not online, or no admitted verifier is online.
     """
     admitted = request.market.admitted
     online = {listing.account: listing for listing in request.market.list_online("verifier")}
-    named = parse_accounts("verifiers", request.options.verifiers)
-    for account in named:
+    if request.options.verifier:
+        account = parse_address(request.options.verifier)
         if account not in admitted:
             raise ConfigError(
                 f"{account} is not an admitted verifier; remove --verifier, or see `sentinel network verifiers`"
             )
         if account not in online:
             raise ConfigError(f"the verifier {account} is not online; try again later, or remove --verifier")
-    listings = [online[account] for account in named or admitted if account in online]
+        return [online[account]]
+    listings = [online[account] for account in admitted if account in online]
     if not listings:
         raise ConfigError(
             "no admitted verifier is online, so the job has no price; ask the network's owner to admit or start one, "
@@ -50,4 +51,4 @@ def list_eligible_verifiers(request: JobRequest) -> list[Listing]:
 
 def is_avoided(request: JobRequest, account: str) -> bool:
     """Return whether a verifier is chosen only if no other can serve."""
-    return account in request.absent_verifiers or account == request.market.submitter
+    return account in (request.absent_verifier, request.market.submitter)

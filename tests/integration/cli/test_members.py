@@ -224,12 +224,12 @@ def test_a_restart_waits_for_the_network_and_resumes_before_any_benchmark(
     account = member.status(role)["account"]
     if role == "worker":
         key = Keystore(member.home / "keys").open_hot(role, (member.home / "password").read_text().strip())
-        job_id = post_job(market.net, market.verifier, [market.verifier])
+        job_id = post_job(market.net, market.verifier, market.verifier)
         ChainClient.connect(market.net.network, key=key).market.claim_slot(job_id, 0, account)
     else:
         market.net.owner.cold_chain.registry.admit(account)
         member(*join)
-        post_job(market.net, market.verifier, [SimpleNamespace(account=account)], accept=False)
+        post_job(market.net, market.verifier, SimpleNamespace(account=account), accept=False)
     monkeypatch.setattr(measurement, "measure_in_child", interrupt)
     member(*join)
     assert served[-1] == served[-2]
@@ -423,7 +423,7 @@ def test_sending_is_not_repeated_after_a_crash(
     assert token.balance_of(friend) == 30 * UNIT
 
     key = Keystore(member.home / "keys").open_hot("worker", (member.home / "password").read_text().strip())
-    job_id = post_job(market.net, market.verifier, [market.verifier])
+    job_id = post_job(market.net, market.verifier, market.verifier)
     ChainClient.connect(market.net.network, key=key).market.claim_slot(job_id, 0, member.status()["account"])
     assert member.status()["working"] == [1]
     assert "2 TEST for slot 0 of job 1" in member("status").output
@@ -467,7 +467,7 @@ def test_a_submitter_needs_only_the_line(
     assert f":{market.port}/#/job/1" in output
     terms = member.json("job", "show", 1)["terms"]
     assert terms["allowed_workers"] == [worker.account]
-    assert terms["verifiers"] == [market.verifier.account]
+    assert terms["verifier"] == market.verifier.account
     assert str(CLASSES["cpu"]) in member("job", "show", 1).output
     assert member.status("submitter")["submitted"] == [1]
     member("job", "close", 1)
@@ -496,7 +496,7 @@ def test_a_first_contact_waits_for_the_coordinator(market, member, monkeypatch, 
 
 def test_a_refusal_for_a_missing_role_names_the_way_out(market: SharedMarket, member: Member) -> None:
     member("join", market.line(), "--yes")
-    post_job(market.net, market.verifier, [market.verifier])
+    post_job(market.net, market.verifier, market.verifier)
     assert "--job" in member("case", "list", "worker", code=2).output
     assert "submitter" in member("case", "list", "worker", "--job", 1, code=2).output
     assert "admitted verifier" in member("case", "pull", "worker", 1, "ab", member.home / "case", code=2).output

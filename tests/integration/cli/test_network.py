@@ -105,7 +105,7 @@ def test_a_new_protocol_or_new_numerics_wait_for_the_running_jobs(sentinel: Comm
             "stake": deployment.min_stake,
             "deposit": deployment.min_deposit,
         }
-        chain.market.post_job(make_terms(make_spec(), verifiers=(verifier.address,), **limits), bytes(32))
+        chain.market.post_job(make_terms(make_spec(), verifier=verifier.address, **limits), bytes(32))
     sentinel("network", "down")
     assert folder.compatibility_file.read_text() == COMPATIBILITY_TAG
     folder.compatibility_file.write_text(f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION - 1}")

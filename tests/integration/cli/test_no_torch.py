@@ -79,7 +79,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
     network = load_network(home / "network" / "coordinator.json")
     net = TestNetwork(LocalChain(network.rpc), network, new_key())
     worker, verifier = net.party(stake=4 * UNIT), net.verifier()
-    job_id = post_job(net, verifier, [verifier], stake=UNIT)
+    job_id = post_job(net, verifier, verifier, stake=UNIT)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
     open_pool(net, worker, [verifier])

@@ -1,4 +1,4 @@
-"""The owner lists, releases and returns the pay that a swarm's verifier has left."""
+"""The owner lists, releases and returns the pay that a job's verifier has left."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.settlement import Outcome, StepTotals
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings
-from testbed.jobs_on_chain import close_round, post_job, settle_sample
+from testbed.jobs_on_chain import close_round, post_job, settle
 from testbed.localnet import UNIT, LocalNet
 from tests.support.command_line import PASSWORD, CommandLine
 
@@ -26,25 +26,24 @@ def test_the_owner_decides_held_pay_at_once_and_frozen_pay_only_by_name(
     net.network.save(tmp_path / "network.json")
     monkeypatch.setenv("SENTINEL_NETWORK", str(tmp_path / "network.json"))
     verifier, worker, market = net.party(), net.party(2 * UNIT), net.reader.market
-    job_id = post_job(net, verifier, [verifier], replicas=2)
+    job_id = post_job(net, verifier, verifier, replicas=2)
     lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
-    for steps in range(1, 5):  # Each record closes its sample.
-        close_round(job_id, [verifier], lease, steps, last=steps == 4)
-    settle_sample(job_id, [verifier], 1)
-    settle_sample(job_id, [verifier], 2, Outcome.FAILED)
-    resolve = ("network", "resolve", 1)
+    close_round(job_id, verifier, lease, 10, last=True)
+    settle(job_id, verifier, worker.account, steps=1)
+    settle(job_id, verifier, worker.account, Outcome.FAILED, steps=2)
+    resolve, named = ("network", "resolve", 1), ("--worker", worker.account)
+    held = {"worker": worker.account, "steps": 7, "frozen": False}
 
-    with pytest.raises(ConfigError, match=r"jobs \[1\]"):  # Other numerics could not replay the samples.
+    with pytest.raises(ConfigError, match=r"jobs \[1\]"):  # Other numerics could not replay the held steps.
         _require_compatible_jobs(NetworkFolder(tmp_path / "network"), net.network)
-    assert [sample["number"] for sample in sentinel.json(*resolve)["samples"]] == [2, 3, 4]
-    assert f"2 {worker.account} 2 0.2 TEST frozen" in " ".join(sentinel(*resolve).output.split())
-    assert (
-        sentinel.json(*resolve, 3, "--release", "--dry-run", code=3)["error"]["contract_error"] == "TooEarlyToResolve"
-    )
+    assert sentinel.json(*resolve)["pay"] == [held, held | {"steps": 2, "frozen": True}]
+    assert f"{worker.account} 2 0.2 TEST frozen" in " ".join(sentinel(*resolve).output.split())
+    assert sentinel.json(*resolve, "--release", "--dry-run", code=3)["error"]["contract_error"] == "TooEarlyToResolve"
 
     net.advance_time(net.reader.deployment.slashable_period)
-    planned = sentinel.json(*resolve, 3, "--release", "--dry-run")["transaction"]
+    planned = sentinel.json(*resolve, "--release", "--dry-run")["transaction"]
     assert (planned["sender"], planned["to"]) == (net.owner.account, market.address)
+    assert "first of 2 transactions" in sentinel(*resolve, *named, "--release", "--dry-run").output
     assert net.owner.account in sentinel(*resolve, "--release", "--yes", code=2).output
     owner = Keystore(Settings.from_home(tmp_path).keys_dir).create("olga", PASSWORD, light=True).account
     net.chain.give_gas(owner)
@@ -52,15 +51,15 @@ def test_the_owner_decides_held_pay_at_once_and_frozen_pay_only_by_name(
     sentinel("network", "accept-ownership")
 
     assert "--return" in sentinel(*resolve, "--release", "--return", "--yes", code=2).output
-    assert "--dry-run" in sentinel(*resolve, "--release", "--dry-run", code=2).output
-    assert "sample 1" in sentinel(*resolve, 3, 1, "--release", "--yes", code=2).output
+    assert "--dry-run" in sentinel(*resolve, "--dry-run", code=2).output
+    assert verifier.account in sentinel(*resolve, "--worker", verifier.account, "--release", "--yes", code=2).output
     sentinel(*resolve, "--release", answer="n\n")
     assert market.get_job(job_id).payroll.steps == StepTotals(held=7, released=1, frozen=2)
 
-    assert sentinel.json(*resolve, "--release", "--yes") == {"released": [3, 4]}
+    assert sentinel.json(*resolve, "--release", "--yes") == {"released": [held]}
     assert "no held pay" in sentinel(*resolve, "--release", "--yes", code=2).output
-    assert "0.2 TEST" in sentinel(*resolve, 2, 2, "--return", answer="y\n").output
+    assert "0.2 TEST" in sentinel(*resolve, *named, "--return", answer="y\n").output
     assert market.get_job(job_id).payroll.steps == StepTotals(released=8, returned=2)
     account = net.reader.vault.get_account(worker.account)
     assert (account.balance, account.reserved_stake) == (8 * UNIT // 10, 0)
-    assert sentinel.json(*resolve) == {"samples": []}
+    assert sentinel.json(*resolve) == {"pay": []}

@@ -12,7 +12,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.market import GAP
 from sentinel_market.protocol.settlement import Outcome
-from testbed.jobs_on_chain import close_round, post_job, settle_sample
+from testbed.jobs_on_chain import close_round, post_job, settle
 from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from tests.support.command_line import PASSWORD, CommandLine
 
@@ -104,14 +104,14 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
     savings = new_key().address
     sentinel("stake", "add", "alice", 3, "--recipient", savings)
     alice, verifier = open_alice(sentinel, net), net.verifier()
-    job_id = post_job(net, alice, [verifier], verifier_price=0)
+    job_id = post_job(net, alice, verifier, verifier_price=0)
     claim = alice.chain.market.claim_slot(job_id, 0, alice.account)
     (reservation,) = sentinel.json("status", "alice")[0]["reservations"]
     assert reservation == {"job": 1, "slots": [0], "amount": str(2 * UNIT), "deposit": str(UNIT // 100)}
     assert sentinel.json("stake", "unbond", "alice", "all")["unbonding"] == str(UNIT)
     assert "nothing to unbond" in sentinel("stake", "unbond", "alice", "all", code=2).output
 
-    close_round(job_id, [verifier], claim, 5, last=True)
+    close_round(job_id, verifier, claim, 5, last=True)
     account = sentinel.json("stake", "withdraw", "alice")
     assert account["withdrawn"] == str(101 * UNIT // 100)
     assert account["reservations"] == []
@@ -125,25 +125,25 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
 def test_held_pay_keeps_the_stake_reserved_after_leaving(sentinel: CommandLine, net: TestNetwork) -> None:
     sentinel("stake", "add", "alice", 2)
     alice, verifier = open_alice(sentinel, net), net.verifier()
-    job_id = post_job(net, net.party(), [verifier], replicas=2, steps=100)
+    job_id = post_job(net, net.party(), verifier, replicas=2, steps=100)
     lease = alice.chain.market.claim_slot(job_id, 0, alice.account)
-    close_round(job_id, [verifier], lease, 10, roster=(lease, GAP), cursors=(10, 0))
-    settle_sample(job_id, [verifier], 1)
-    close_round(job_id, [verifier], lease, 5, roster=(lease, GAP), cursors=(15, 0))
+    close_round(job_id, verifier, lease, 10, roster=(lease, GAP), cursors=(10, 0))
+    settle(job_id, verifier, alice.account)
+    close_round(job_id, verifier, lease, 5, roster=(lease, GAP), cursors=(15, 0))
     net.advance_time(net.reader.deployment.min_hold_period)
     alice.chain.market.leave_slot(job_id, lease)
 
     (pay,) = sentinel.json("status", "alice")[0]["pay"]
     assert (pay["released"], pay["held"], pay["is_late"]) == (str(UNIT), str(UNIT // 2), False)
     text = " ".join(sentinel("status", "alice").output.split())
-    assert "is expected in" in text
+    assert "awaits its audit" in text
     assert "until its held pay is settled" in text
     assert "nothing to unbond" in sentinel("stake", "unbond", "alice", "all", code=2).output
     assert "reserved by jobs" in sentinel("send", "all", new_key().address, "--yes").output
 
     net.advance_time(3 * 86_400)
     assert sentinel.json("status", "alice")[0]["pay"][0]["is_late"]
-    settle_sample(job_id, [verifier], 2, Outcome.FAILED)
+    settle(job_id, verifier, alice.account, Outcome.FAILED)
     assert "at the latest" in " ".join(sentinel("status", "alice").output.split())
     net.advance_time(net.reader.deployment.slashable_period)
     account = sentinel.json("stake", "unbond", "alice", "all")

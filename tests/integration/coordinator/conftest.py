@@ -19,7 +19,7 @@ def parties(localnet: LocalNet) -> Parties:
     return Parties(
         net=net,
         submitter=net.party(),
-        verifiers=(net.verifier(), net.verifier()),
+        verifier=net.verifier(),
         judge=net.verifier(),
         workers=(net.party(stake), net.party(stake), net.party(stake)),
         outsider=net.party(),

@@ -18,26 +18,27 @@ from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
-from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work, pad_address
+from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Work, pad_address
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     Envelope,
-    FindingMessage,
+    Finding,
     Message,
     ReportMessage,
+    RoundMessage,
     RulingMessage,
     Signed,
     TensorMessage,
     UpdateMessage,
     ValidationLossMessage,
-    VoteMessage,
     sign_message,
 )
 from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.protocol.signing import derive_key
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import accept_job, make_report, send_record
+from testbed.jobs_on_chain import accept_job, make_report, release_all
 from testbed.localnet import Party, TestNetwork
 from testbed.small_job import DIGEST, make_spec, make_terms
 
@@ -52,7 +53,7 @@ class Parties:
 
     net: TestNetwork
     submitter: Party
-    verifiers: tuple[Party, ...]
+    verifier: Party
     judge: Party
     workers: tuple[Party, Party, Party]
     outsider: Party
@@ -67,12 +68,12 @@ class Parties:
         tokenizer: TokenizerSection | None = None,
         **shape: Any,
     ) -> PostedJob:
-        """Post a job that all its verifiers must sign, and accept it. Nothing is uploaded yet."""
+        """Post a job, and accept it. Nothing is uploaded yet."""
         spec = replace(make_spec(**shape), start=StartSection(checkpoint=start), tokenizer=tokenizer)
         reader = self.net.reader
         default_terms = make_terms(
             spec,
-            verifiers=tuple(sorted((verifier.account for verifier in self.verifiers), key=str.lower)),
+            verifier=self.verifier.account,
             deadline=reader.head_time() + 3600,
             stake=reader.deployment.min_stake,
             deposit=reader.deployment.min_deposit,
@@ -97,7 +98,7 @@ class PostedJob:
         return worker.chain.market.claim_slot(self.id, slot, worker.account)
 
     def accept(self) -> None:
-        accept_job(self.id, self.parties.verifiers)
+        accept_job(self.id, self.parties.verifier)
 
     def leave(self, worker: Party, lease: LeaseId) -> None:
         self.parties.net.advance_time(self.parties.net.reader.deployment.min_hold_period)
@@ -128,14 +129,20 @@ class PostedJob:
         )
 
     def close_round(self, **fields: Any) -> None:
-        send_record(self.read(), self.build_record(**fields), self.parties.verifiers)
+        self.send_record(self.build_record(**fields))
 
-    def report(self, accused: LeaseId, *, evidence: str) -> ReportMessage:
-        """Return the first verifier's report."""
-        reporter = self.parties.verifiers[0]
+    def send_record(self, record: RoundRecord) -> None:
+        """Send a record. A single replica's pay is released too, as its verifier does."""
+        self.parties.verifier.chain.market.close_round(record)
+        if record.work and not self.spec.is_swarm:
+            release_all(self.id, self.parties.verifier)
+
+    def report(self, accused: LeaseId, *, evidence: str, finding: Finding | None = None) -> ReportMessage:
+        reporter = self.parties.verifier
         report = make_report(self.id, reporter, accused, violation=pad_address(_REPLAY_KEY.address), evidence=evidence)
         signature = reporter.key.sign(bytes.fromhex(reporter.chain.domain.report_digest(report)))
-        return ReportMessage(job=self.id, report=report, signature=signature.hex())
+        finding = finding or make_finding(accused)
+        return ReportMessage(job=self.id, report=report, signature=signature.hex(), finding=finding)
 
     def ruling(self, report: Report, outcome: Any = "refused") -> RulingMessage:
         judge = self.parties.judge
@@ -167,24 +174,22 @@ class PostedJob:
     def step(self, worker: LeaseId, cursor: int) -> dict[str, Any]:
         return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}
 
-    def vote(self, record: RoundRecord) -> VoteMessage:
-        return VoteMessage(job=self.id, record=record, signature="0" * 130)
+    def round_message(self, record: RoundRecord, **fields: Any) -> RoundMessage:
+        return RoundMessage(job=self.id, record=record, **fields)
 
     def validation(self, checkpoint: str = DIGEST, steps: int = 0, loss: int = 2_000_000) -> ValidationLossMessage:
         return ValidationLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss)
 
-    def finding(self, accused: LeaseId, evidence: str | None = None, details: str = "") -> FindingMessage:
-        return FindingMessage(
-            job=self.id,
-            accused=accused,
-            run=DIGEST,
-            replica=0,
-            cursor=3,
-            trigger=Trigger.EMA_CHECK,
-            details=details,
-            reason="The gradient is 80 % off.",
-            evidence=evidence,
-        )
+    def accuse(self, *findings: Finding) -> RoundMessage:
+        """Return the message of a round without a checkpoint that has these findings."""
+        return self.round_message(self.build_record(checkpoint=NO_CHECKPOINT), findings=findings)
+
+
+def make_finding(accused: LeaseId, **changes: Any) -> Finding:
+    finding = Finding(
+        accused=accused, replica=0, cursor=3, trigger=Trigger.EMA_CHECK, details="", reason="The gradient is 80 % off."
+    )
+    return finding.model_copy(update=changes)
 
 
 class Server:
@@ -219,7 +224,7 @@ class Server:
 
     def copy_blob(self, party: Party, job: PostedJob, digest: str) -> str:
         """Let a party upload the bytes of a stored blob too, so that it may name the blob."""
-        data = self.client(job.parties.verifiers[0]).get_blob(job.id, digest, max_bytes=10**7)
+        data = self.client(job.parties.verifier).get_blob(job.id, digest, max_bytes=10**7)
         return self.client(party).put_blob(job.id, data)
 
     def list_stored(self) -> list[str]:
@@ -254,6 +259,10 @@ def get_status(request: Callable[..., object], *args: object) -> int:
         request(*args)
     except RequestRefusedError as error:
         return error.status
+    except CoordinatorUnavailableError as error:
+        if "has just changed on the chain" not in str(error):
+            raise
+        return get_status(request, *args)  # Every client repeats such a request.
     return 200
 
 

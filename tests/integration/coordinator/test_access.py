@@ -13,11 +13,11 @@ import pytest
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import AllClearMessage, DivergedMessage, VoteMessage, sign_message
+from sentinel_market.protocol.messages import DivergedMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
 from testbed.small_job import DATA, make_listing
-from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
+from tests.integration.coordinator.support import Parties, Server, get_status, make_finding, wait_until
 
 pytestmark = pytest.mark.chain
 
@@ -38,7 +38,7 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
     worker, other_worker, _ = parties.workers
     lease = job.claim(worker, 0)
     job.claim(other_worker, 1)
-    verifier, judge = parties.verifiers[0], parties.judge
+    verifier, judge = parties.verifier, parties.judge
     sender = server.client(parties.submitter)
     blob = server.client(worker).put_blob(job.id, b"blob")
     record = job.build_record(checkpoint=blob)
@@ -47,11 +47,10 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
         (job.update(lease, blob), worker),
         (job.tensor(lease, blob), worker),
         (DivergedMessage(**job.step(lease, 0)), worker),
-        (VoteMessage(job=job.id, record=record, signature="0" * 130), verifier),
-        (AllClearMessage(job=job.id, parent=job.id, cursors=(1,)), verifier),
-        (job.finding(lease), verifier),
+        (job.round_message(record), verifier),
         (job.validation(), verifier),
         (report, verifier),
+        (report.model_copy(update={"report": replace(report.report, reporter=judge.account)}), None),
         (job.ruling(report.report), judge),
         (job.update(LeaseId(0, 2), blob), None),
         (job.update(LeaseId(9, 1), blob), None),
@@ -66,6 +65,13 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
 
     other_job = parties.post_job()
     assert get_status(sender.post_message, other_job.id, sign_message(verifier.key, job.validation()).envelope) == 422
+    unfit = make_finding(lease, replica=1)
+    for message in (
+        job.round_message(replace(record, job=other_job.id)),
+        job.accuse(unfit),
+        job.report(lease, evidence=blob, finding=unfit),
+    ):
+        assert get_status(server.post, verifier, message) == 422
 
 
 def test_a_worker_that_leaves_may_finish_its_round_and_then_only_read_the_feed(
@@ -88,8 +94,8 @@ def test_a_worker_that_leaves_may_finish_its_round_and_then_only_read_the_feed(
 
 
 def test_a_removed_verifier_loses_all_access(parties: Parties, server: Server) -> None:
-    removed, remaining = parties.net.verifier(), parties.verifiers[0]
-    job = replace(parties, verifiers=(removed, remaining)).post_job()
+    removed = parties.net.verifier()
+    job = replace(parties, verifier=removed).post_job()
     client, submitter = server.client(removed), server.client(parties.submitter)
     data = submitter.put_blob(job.id, DATA)
     report = job.report(job.claim(parties.workers[0], 0), evidence=data)
@@ -114,7 +120,7 @@ def test_a_removed_verifier_loses_all_access(parties: Parties, server: Server) -
         long_poll = threads.submit(get_status, lambda: client.read_feed(job.id, after=2, wait=30))
         parties.net.remove(removed)
         wait_until(lambda: get_status(client.read_feed, job.id) == 403)
-        server.post(remaining, job.validation())
+        server.post(parties.judge, job.ruling(report.report))
         assert long_poll.result() == 403
     assert {get_status(*request) for request in requests} == {403}
     assert submitter.get_listings() == ()

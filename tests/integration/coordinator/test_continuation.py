@@ -38,7 +38,7 @@ class Earlier:
         self.checkpoint = digest_blob(self.blobs[-1])
         server.client(parties.submitter).put_job_file(self.job.id, self.job.spec.to_bytes())
         for blob in self.blobs:
-            server.client(parties.verifiers[0]).put_blob(self.job.id, blob)
+            server.client(parties.verifier).put_blob(self.job.id, blob)
 
     def pay(self) -> None:
         self.job.close_round(checkpoint=self.checkpoint, cursor=1, roster=[self.lease])
@@ -78,7 +78,7 @@ def test_a_copy_can_be_repeated_and_outlives_the_earlier_job(parties: Parties, s
 
 @pytest.mark.parametrize("is_copied", [True, False])
 def test_the_last_merged_update_is_readable_if_it_was_copied(parties: Parties, server: Server, is_copied: bool) -> None:
-    earlier, verifier = Earlier(parties, server), server.client(parties.verifiers[0])
+    earlier, verifier = Earlier(parties, server), server.client(parties.verifier)
     update = digest_blob(b"update")
     earlier.checkpoint = verifier.put_blob(earlier.job.id, with_manifest(earlier.blobs[:1], [update])[-1])
     if is_copied:
@@ -112,7 +112,7 @@ def test_an_unpaid_checkpoint_is_copied_for_nobody(parties: Parties, server: Ser
     """A verifier may download it, and has even uploaded it."""
     earlier = Earlier(parties, server)
     job = earlier.post_next()
-    for sender in (parties.submitter, parties.verifiers[0]):
+    for sender in (parties.submitter, parties.verifier):
         earlier.assert_refused(job, sender, 403)
 
     earlier.pay()
@@ -136,11 +136,11 @@ def test_a_checkpoint_that_is_not_stored_is_a_final_refusal(parties: Parties, se
     earlier.assert_refused(earlier.post_next(), parties.submitter, 410)
 
 
-def test_verifiers_read_a_start_before_the_acceptance_and_a_rejected_job_stores_nothing(
+def test_the_verifier_reads_a_start_before_the_acceptance_and_a_rejected_job_stores_nothing(
     parties: Parties, start_server: Callable[..., Server]
 ) -> None:
     server = start_server(max_unaccepted_job_bytes=STATE_BYTES // 2, max_unaccepted_bytes=STATE_BYTES // 2)
-    earlier, verifier = Earlier(parties, server, STATE_BYTES), server.client(parties.verifiers[0])
+    earlier, verifier = Earlier(parties, server, STATE_BYTES), server.client(parties.verifier)
     earlier.pay()
     unpaid = verifier.put_blob(earlier.job.id, b"unpaid")
     job = earlier.post_next()
@@ -163,7 +163,7 @@ def test_a_successor_keeps_its_pools_storage_fee_and_backers_read_both_jobs(part
     net, backer, organizer = parties.net, parties.outsider, server.client(parties.submitter)
     pools = parties.submitter.cold_chain.pools
     spec = replace(make_spec(model=LARGE_MODEL), tokenizer=TOKENIZER)
-    number = open_pool(net, parties.submitter, parties.verifiers, spec=spec, stake=net.reader.deployment.min_stake)
+    number = open_pool(net, parties.submitter, parties.verifier, spec=spec, stake=net.reader.deployment.min_stake)
     pledge(backer, number, pools.get_pool(number).target)
     first = PostedJob(parties, pools.post_job(number), spec)
     high_fee = patch("sentinel_market.coordinator.services.jobs.storage_fee", return_value=10**30)
@@ -173,10 +173,10 @@ def test_a_successor_keeps_its_pools_storage_fee_and_backers_read_both_jobs(part
     first.accept()
     lease = first.claim(parties.workers[0], 0)
     first.close_round(roster=[lease])
-    checkpoint, stage = server.put_checkpoint(parties.verifiers[0], first)
+    checkpoint, stage = server.put_checkpoint(parties.verifier, first)
     first.close_round(checkpoint=checkpoint, cursor=1, roster=[lease], last=True)
 
-    _, steps = pools.quote_successor(number, len(parties.verifiers))
+    _, steps = pools.quote_successor(number)
     successor = derive_successor(spec, spec, net.reader.market.newest_record(first.read()), steps=steps)
     terms = replace(pools.get_pool(number).terms, job_file=successor.digest(), steps=steps)
     second = PostedJob(parties, pools.post_successor(number, terms), successor)

@@ -19,7 +19,6 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.utils.blobs import digest_blob
-from testbed.jobs_on_chain import send_record
 from testbed.localnet import Party
 from testbed.small_job import DATA, DIGEST, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
@@ -36,7 +35,7 @@ class Pipeline:
         self.workers = parties.workers
         self.leases = [self.job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
         self.job.close_round(roster=self.leases)
-        self.verifier = parties.verifiers[0]
+        self.verifier = parties.verifier
         self.roles = {f"stage {stage}": worker for stage, worker in enumerate(self.workers)} | {
             "submitter": parties.submitter,
             "verifier": self.verifier,
@@ -58,7 +57,7 @@ class Pipeline:
     def pay(self, newest_updates: list[str], *, steps: int, checkpoint: str = DIGEST) -> None:
         record = self.job.build_record(checkpoint=checkpoint, cursor=steps, roster=self.leases)
         work = [replace(work, newest_update=digest) for work, digest in zip(record.work, newest_updates, strict=True)]
-        send_record(self.job.read(), replace(record, work=tuple(work)), self.job.parties.verifiers)
+        self.job.send_record(replace(record, work=tuple(work)))
 
     def list_readers(self, digest: str) -> set[str]:
         """Return the roles that get a blob."""
@@ -88,7 +87,9 @@ def test_updates_and_checkpoints_are_delivered_by_the_record_that_pays_them(pipe
     manifest, state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
     next_manifest, next_state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
     for checkpoint in (manifest, next_manifest):
-        pipeline.server.post(pipeline.verifier, pipeline.job.vote(pipeline.job.build_record(checkpoint=checkpoint)))
+        pipeline.server.post(
+            pipeline.verifier, pipeline.job.round_message(pipeline.job.build_record(checkpoint=checkpoint))
+        )
 
     assert pipeline.list_readers(pipeline.upload(pipeline.roles["submitter"], DATA)) == MEMBERS
     assert pipeline.list_readers(first_blob) == {"stage 0", "verifier"}
@@ -198,11 +199,10 @@ def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(
     job, server, verifier = pipeline.job, pipeline.server, pipeline.verifier
     message, update = pipeline.post_update(2, 0)
     manifest, state = server.put_checkpoint(verifier, job)
-    server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=1, roster=pipeline.leases)))
+    server.post(verifier, job.round_message(job.build_record(checkpoint=manifest, cursor=1, roster=pipeline.leases)))
     tensors = pipeline.upload(verifier, tensor_file("weights", "losses.0"))
     step = StepEvidence(message=server.post(verifier, job.validation(manifest, steps=1)), tensors=tensors)
     index = pipeline.upload(verifier, EvidenceIndex(qualifying_step=step, false_step=step).to_bytes())
-    server.post(verifier, job.finding(pipeline.leases[2], index))
     report = job.report(pipeline.leases[2], evidence=index)
     server.post(verifier, report)
 

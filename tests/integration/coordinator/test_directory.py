@@ -40,7 +40,7 @@ def test_a_staker_lists_and_removes_only_itself(parties: Parties, server: Server
 
 @pytest.mark.parametrize("role", ["worker", "verifier"])
 def test_two_copies_of_a_key_are_told_so_and_a_restart_is_not(parties: Parties, server: Server, role: str) -> None:
-    party = parties.workers[0] if role == "worker" else parties.verifiers[0]
+    party = parties.workers[0] if role == "worker" else parties.verifier
     listing = make_listing(party.account).model_copy(update={"role": role})
     first = server.client(party)
     with CoordinatorClient(server.url, server.domain, party.key, account=party.account) as second:

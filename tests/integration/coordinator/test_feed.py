@@ -15,7 +15,7 @@ from sentinel_market.node import session as session_module
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.session import JobSession
-from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, stage_topic
+from sentinel_market.protocol.messages import EMPTY_TOPIC, ROUNDS_TOPIC, stage_topic
 from testbed.jobs_on_chain import close_round
 from testbed.small_job import DIGEST
 from tests.integration.coordinator.support import Parties, Server, wait_until
@@ -37,12 +37,12 @@ def test_a_topic_has_the_inputs_and_the_updates_of_one_stage_in_one_run(parties:
         poll = thread.submit(read, stage_topic(DIGEST, 1), 30)
         server.post(left, job.tensor(first, blob).model_copy(update={"run": "cd" * 32}))
         update = server.post(left, job.update(first, blob))
-        loss = server.post(parties.verifiers[0], job.validation())
+        loss = server.post(parties.verifier, job.validation())
         activation = server.post(left, job.tensor(first, blob))
         assert poll.result() == [activation]
     gradient = server.post(right, job.tensor(second, blob).model_copy(update={"direction": "backward"}))
 
-    expected = {stage_topic(DIGEST, 0): [update, gradient], VERDICTS_TOPIC: [loss], EMPTY_TOPIC: []}
+    expected = {stage_topic(DIGEST, 0): [update, gradient], ROUNDS_TOPIC: [loss], EMPTY_TOPIC: []}
     assert {topic: read(topic) for topic in expected} == expected
     server.running.stop()
     server.running.start()  # Now they come from the database.
@@ -58,13 +58,13 @@ def test_an_announced_record_reaches_a_worker_although_nobody_polls_the_chain(
     server.running.stop()
     monkeypatch.setattr(chain_cache, "ChainWatcher", lambda _: ChainWatcher(chain))
     server.running.start()
-    verifier_feed = Feed(server.client(parties.verifiers[0]), job.id)
+    verifier_feed = Feed(server.client(parties.verifier), job.id)
     verifier_feed.poll()
     participant = Participant(
         chain=chain, coordinator=server.client(worker), key=worker.key, account=worker.account, directory=tmp_path
     )
     with JobSession(participant, job.id, job.spec, topic=EMPTY_TOPIC) as session:
-        close_round(job.id, parties.verifiers, lease, 1)
+        close_round(job.id, parties.verifier, lease, 1)
         verifier_feed.announce_block(chain.block_number())
         wait_until(lambda: session.snapshot.job.recorded_steps == 1)
 

@@ -15,7 +15,6 @@ from sentinel_market.coordinator.database import usage
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.costs.fees import planned_storage_bytes, storage_fee
 from sentinel_market.protocol.costs.storage import plan_storage
-from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.blobs import digest_blob
 from testbed.coordinator import RunningCoordinator
@@ -49,14 +48,14 @@ def test_a_job_worth_one_base_unit_stores_a_few_megabytes(parties: Parties, serv
     assert job.read().budget == 1
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     job.claim(worker, 0)
-    taken = [fill(server.client(party), job) for party in (parties.submitter, worker, *parties.verifiers)]
+    taken = [fill(server.client(party), job) for party in (parties.submitter, worker, parties.verifier)]
     assert min(taken) > 0
-    assert sum(taken) <= planned_storage_bytes(job.spec, len(parties.verifiers)) < 25 * MB
+    assert sum(taken) <= planned_storage_bytes(job.spec) < 25 * MB
 
 
 def test_the_storage_fee_must_pay_for_the_plan_until_the_deadline(parties: Parties, tmp_path: Path) -> None:
     price, hour = UNIT // 1000, 3600
-    fee = storage_fee(make_spec(), len(parties.verifiers), hour, price)
+    fee = storage_fee(make_spec(), hour, price)
     running = RunningCoordinator(replace(parties.net.network, storage_price=price), tmp_path)
     with closing(Server(parties, running)) as server:
         client = server.client(parties.submitter)
@@ -108,8 +107,8 @@ def test_unaccepted_jobs_share_small_caps_until_they_are_accepted_or_closed(
     wait_until(lambda: upload(other, last, MB // 2) == 200)
     assert upload(own, third, MB) == 413
 
-    refusal = Status(role="verifier", account=parties.verifiers[0].account, state="refused", reason="It pays little.")
-    server.client(parties.verifiers[0]).put_status(closed.id, refusal)
+    refusal = Status(role="verifier", account=parties.verifier.account, state="refused", reason="It pays little.")
+    server.client(parties.verifier).put_status(closed.id, refusal)
     parties.submitter.chain.market.close_job(closed.id)
     wait_until(lambda: upload(own, third, MB) == 200)
     assert not any(name.startswith(closed.id) for name in server.list_stored())
@@ -118,7 +117,7 @@ def test_unaccepted_jobs_share_small_caps_until_they_are_accepted_or_closed(
 
 
 def test_workers_that_upload_junk_and_leave_do_not_stop_the_job(parties: Parties, server: Server) -> None:
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     size = plan_storage(job.spec).worker.size - MB // 10
     hog, *other_hogs = parties.workers
@@ -127,7 +126,7 @@ def test_workers_that_upload_junk_and_leave_do_not_stop_the_job(parties: Parties
     # It is the first to upload the data and a checkpoint, so it is charged for them.
     needed = [client.put_blob(job.id, DATA), *server.put_checkpoint(hog, job)]
     record = job.build_record(checkpoint=needed[1])
-    server.post(verifier, VoteMessage(job=job.id, record=record, signature="0" * 130))
+    server.post(verifier, job.round_message(record))
     junk = client.put_blob(job.id, bytes(size))
     job.leave(hog, lease)
     for other_hog in other_hogs:

@@ -6,36 +6,48 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.protocol.costs.fees import record_cost, samples_cost
-from sentinel_market.protocol.market import GAP
-from testbed.jobs_on_chain import send_record, settle_sample
+from sentinel_market.protocol.costs.fees import record_cost, settling_cost
+from sentinel_market.protocol.market import GAP, Work
+from sentinel_market.protocol.settlement import Outcome, Settlement
+from testbed.jobs_on_chain import make_acceptance, post_job
 from testbed.localnet import LocalNet
+from testbed.small_job import DIGEST, make_spec
 from tests.integration.coordinator.support import Parties
 
 pytestmark = pytest.mark.chain
 
+UNIT_PER_GAS = 1_000_000
 
-@pytest.mark.parametrize(("num_slots", "num_staffed", "num_verifiers"), [(1, 1, 1), (6, 6, 2), (176, 1, 1)])
-def test_the_estimate_covers_a_record_of_new_workers_with_its_settlements(
-    localnet: LocalNet, parties: Parties, num_slots: int, num_staffed: int, num_verifiers: int
+
+@pytest.mark.parametrize(("stages", "replicas", "num_staffed"), [(1, 1, 1), (3, 2, 2), (1, 176, 1)])
+def test_the_estimates_cover_a_record_of_new_workers_and_the_settlement_of_a_replica(
+    localnet: LocalNet, parties: Parties, stages: int, replicas: int, num_staffed: int
 ) -> None:
-    job = replace(parties, verifiers=parties.verifiers[:num_verifiers]).post_job(replicas=num_slots)
-    stake = parties.net.reader.deployment.min_stake
-    roster = [job.claim(parties.net.party(stake), slot) for slot in range(num_staffed)]
-    num_vacant = num_slots - num_staffed
-    record = job.build_record(cursor=1, roster=roster)
-    record = replace(record, roster=(*roster, *[GAP] * num_vacant), cursors=(1,) * num_staffed + (0,) * num_vacant)
-    send_record(job.read(), record, job.parties.verifiers)
+    net = parties.net
+    verifier = net.party()
+    stake = net.reader.deployment.min_stake
+    job_id = post_job(net, parties.submitter, verifier, stages=stages, replicas=replicas, steps=1000, stake=stake)
+    workers = [net.party(stake) for _ in range(stages * num_staffed)]
+    leases = [worker.chain.market.claim_slot(job_id, slot, worker.account) for slot, worker in enumerate(workers)]
+    market = verifier.chain.market
+    job = market.get_job(job_id)
+    num_vacant = replicas - num_staffed
+    record = replace(
+        make_acceptance(job),
+        parent=job.newest_record,
+        work=tuple(Work(**vars(lease), steps=1, newest_update=DIGEST) for lease in leases),
+        checkpoint=DIGEST,
+        roster=(*leases, *[GAP] * stages * num_vacant),
+        cursors=(1,) * num_staffed + (0,) * num_vacant,
+    )
+    settlements = [
+        Settlement(number=number, worker=worker.account, steps=1, outcome=Outcome.PASSED)
+        for number, worker in enumerate(workers[:stages], start=1)
+    ]
 
-    used = localnet.read_gas(job.read().newest_record_block)
-    estimate = record_cost(job.spec, num_verifiers, gas_price=1_000_000, num_staffed=num_staffed)
-    if job.spec.is_swarm:
-        # The record has opened a sample for each worker, which the job's end closes.
-        ended = job.read()
-        last = replace(record, parent=ended.newest_record, work=(), roster=(GAP,) * num_slots, last=True)
-        send_record(ended, last, job.parties.verifiers)
-        for number in range(1, num_staffed + 1):
-            block = settle_sample(ended.id, job.parties.verifiers, number)
-            used += localnet.read_gas(block)
-        estimate += samples_cost(num_staffed, num_verifiers, gas_price=1_000_000)
-    assert used <= estimate <= 2 * used
+    record_gas = localnet.read_gas(market.close_round(record).block)
+    settling_gas = localnet.read_gas(market.settle(job_id, settlements).block)
+
+    spec = make_spec(stages=stages, replicas=replicas)
+    assert record_gas <= record_cost(spec, UNIT_PER_GAS, num_staffed=num_staffed) <= 2 * record_gas
+    assert settling_gas <= settling_cost(spec, UNIT_PER_GAS, num_transactions=1) <= 2 * settling_gas

@@ -279,7 +279,7 @@ def test_a_party_has_a_rate_that_strangers_cannot_use_up(parties: Parties, start
     statuses = [get_status(submitter.read_feed, job.id) for _ in range(30)]
     assert statuses[:5] == [200] * 5
     assert 429 in statuses
-    assert get_status(server.client(parties.verifiers[0]).read_feed, job.id) == 200
+    assert get_status(server.client(parties.verifier).read_feed, job.id) == 200
 
 
 def test_metrics_name_routes_and_nothing_private(parties: Parties, server: Server) -> None:

@@ -58,14 +58,14 @@ def past(localnet: LocalNet) -> Past:
     net = localnet.deploy()
     submitter, verifier, judge = net.party(), net.verifier(), net.verifier()
     honest, cheat = net.party(10 * UNIT), net.party(10 * UNIT)
-    first = post_job(net, submitter, [verifier], price=PRICE, start_fee=5)
+    first = post_job(net, submitter, verifier, price=PRICE, start_fee=5)
     claim = honest.chain.market.claim_slot(first, 0, honest.account)
-    close_round(first, [verifier], claim, 3)
-    close_round(first, [verifier], claim, 4, last=True)
+    close_round(first, verifier, claim, 3)
+    close_round(first, verifier, claim, 4, last=True)
     submitter.cold_chain.market.refund_job(first)
-    second = post_job(net, submitter, [verifier], price=1)
+    second = post_job(net, submitter, verifier, price=1)
     claim = cheat.chain.market.claim_slot(second, 0, cheat.account)
-    close_round(second, [verifier], claim, 2, dropped=(claim,), faulty=(claim,), cursors=(2**32 - 1,))
+    close_round(second, verifier, claim, 2, dropped=(claim,), faulty=(claim,), cursors=(2**32 - 1,))
     case = slash(make_report(second, verifier, claim), verifier, [judge])
     parties = {"submitter": submitter, "verifier": verifier, "judge": judge, "honest": honest, "cheat": cheat}
     return Past(net=net, jobs=(first, second), case=case, **parties)
@@ -113,7 +113,13 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert_matches_chain(past, history)
 
     events = history.list_events(first)
-    assert [event.kind for event in events] == ["refunded", "round", "round", "claimed", "accepted", "posted"]
+    assert [event.kind for event in events] == [
+        "refunded",
+        *["pay_passed", "round"] * 2,
+        "claimed",
+        "accepted",
+        "posted",
+    ]
     assert events[-1].time == history.list_jobs()[-1].posted_at
     assert history.list_events(first, limit=2) == events[:2]
     assert [(entry.number, entry.steps) for entry in history.list_rounds(first)] == [(2, 7), (1, 3), (0, 0)]
@@ -182,8 +188,8 @@ def test_logs_that_a_lagging_node_left_out_are_added_before_they_are_confirmed(
 def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIndex) -> None:
     net, index, job_id = past.net, open_index(), past.jobs[1]
     fork, snapshot = net.reader.block_number(), net.chain.rpc("evm_snapshot")
-    post_job(net, past.submitter, [past.verifier], accept=False)
-    close_round(job_id, [past.verifier], past.honest.chain.market.claim_slot(job_id, 0, past.honest.account), 1)
+    post_job(net, past.submitter, past.verifier, accept=False)
+    close_round(job_id, past.verifier, past.honest.chain.market.claim_slot(job_id, 0, past.honest.account), 1)
     net.advance_time(2 * DAY)
     index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)

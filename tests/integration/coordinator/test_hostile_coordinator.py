@@ -26,7 +26,7 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 from testbed.small_job import DIGEST, make_spec, make_terms
 
 KEY = SigningKey(bytes(31) + b"\x01")
-DOMAIN = Domain(chain_id=1, market=KEY.address, court=KEY.address)
+DOMAIN = Domain(chain_id=1, court=KEY.address)
 OK = b"HTTP/1.1 200 OK\r\n"
 
 

@@ -31,10 +31,10 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator, index_all_blocks
-from testbed.jobs_on_chain import send_record, slash
+from testbed.jobs_on_chain import slash
 from testbed.localnet import Party
 from testbed.small_job import COMPUTE_CLASS, DATA, PRICE, make_listing
-from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, wait_until
+from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, make_finding, wait_until
 
 pytestmark = pytest.mark.chain
 
@@ -79,7 +79,7 @@ def slashed(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 def play_job(parties: Parties, server: Server) -> SlashedJob:
-    job, verifier = parties.post_job(stages=2), parties.verifiers[0]
+    job, verifier = parties.post_job(stages=2), parties.verifier
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     data = server.client(parties.submitter).put_blob(job.id, DATA)
     honest, cheat = (parties.net.party(factor * parties.net.reader.deployment.min_stake) for factor in (3, 1))
@@ -87,15 +87,13 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     update = server.client(cheat).put_blob(job.id, b"update")
     for cursor, loss in ((0, 3_000_000), (1, 9_000_000), (1, 2_500_000)):
         server.post(cheat, job.update(roster[1], update, cursor, loss=loss))
-    for reporter, disputed in zip(parties.verifiers, (0, 3_000_000), strict=True):
-        server.post(reporter, job.validation(steps=1, loss=disputed))
-        server.post(reporter, job.validation(steps=2, loss=2_500_000))
-    # Only the first vote is for the record that reaches the chain.
+    server.post(verifier, job.validation(steps=2, loss=2_500_000))
+    # Only the first message is for the record that reaches the chain.
     manifest, _ = server.put_checkpoint(verifier, job)
     for cursor in (2, 1):
         record = job.build_record(cursor=cursor, roster=roster, checkpoint=manifest)
         paid = EmaHistory(stage=1, tensor="gradient", metric="norm", points=((cursor - 1, 1_000_000, None, None),))
-        server.post(verifier, job.vote(record).model_copy(update={"ema": (paid,)}))
+        server.post(verifier, job.round_message(record, ema=(paid,)))
     # The first step has a proof in only one of its stages.
     for worker, stage, cursor in ((honest, 0, 0), (honest, 0, 1), (cheat, 1, 1)):
         server.post(
@@ -107,11 +105,10 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     evidence = server.client(verifier).put_blob(job.id, EVIDENCE)
     points = ((2, 1_000_000, None, None), (3, 9_100_000, 500_000, 1_200_000))
     ema = EmaHistory(stage=1, tensor="gradient", metric="norm", points=points)
-    finding = job.finding(roster[1], evidence, details="The distance is 9.1, and the threshold 1.2.")
-    server.post(verifier, finding.model_copy(update={"ema": ema}))
-    server.post(verifier, job.finding(roster[0]))
-    report = job.report(roster[1], evidence=evidence)
+    finding = make_finding(roster[1], details="The distance is 9.1, and the threshold 1.2.", ema=ema)
+    report = job.report(roster[1], evidence=evidence, finding=finding)
     server.post(verifier, report)
+    server.post(verifier, job.accuse(make_finding(roster[0]), finding))
     server.post(parties.judge, job.ruling(report.report, "upheld"))
     case_id = slash(report.report, verifier, [parties.judge])
     server.client(honest).put_listing(make_listing(honest.account).model_copy(update={"name": "attic-rig"}))
@@ -135,7 +132,7 @@ def test_the_market_shows_the_machines_the_open_jobs_and_the_leaders(parties: Pa
     view, network = get_json(slashed.server, "market"), parties.net.network
     assert view["contracts"] == network.contracts
     assert view["owner"] == parties.net.owner.account
-    assert set(view["verifiers"]) == {party.account for party in (*parties.verifiers, parties.judge)}
+    assert set(view["verifiers"]) == {party.account for party in (parties.verifier, parties.judge)}
     assert [(row["account"], row["flops"]) for row in view["listings"]] == [(slashed.honest.account, 10**9)]
     job = next(job for job in view["open_jobs"] if job["summary"]["number"] == slashed.number)
     assert job["summary"]["model"] == "tiny"
@@ -207,7 +204,8 @@ def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_event
     assert distance["rejected"] == [[4, 9.1, 0.5, 1.2]]
 
     events = view["events"][::-1]
-    assert [event["kind"] for event in events] == ["posted", "accepted", "claimed", "claimed", "round", "slashed"]
+    kinds = ["posted", "accepted", "claimed", "claimed", "round", "pay_passed", "pay_passed", "slashed"]
+    assert [event["kind"] for event in events] == kinds
     assert slashed.cheat.account in events[-1]["text"]
     assert events[-1]["text"] in get_json(slashed.server, f"cases/{slashed.case_id}")["ruling"]
     assert events[-1]["case_id"] == slashed.case_id
@@ -226,7 +224,7 @@ def test_the_account_shows_earnings_stake_jobs_and_reports(parties: Parties, sla
     assert view["reports"] == []
     assert sum(amount for _, amount in view["daily_earnings"]) == float(format_amount(2 * PRICE))
     assert [(row["listing"]["flops"], row["offline_since"]) for row in view["machines"]] == [(10**9, None)]
-    (machine,) = get_json(slashed.server, f"accounts/{parties.verifiers[0].account}")["machines"]
+    (machine,) = get_json(slashed.server, f"accounts/{parties.verifier.account}")["machines"]
     assert machine["offline_since"] is not None
 
     view = get_json(slashed.server, f"accounts/{slashed.cheat.account}")
@@ -261,7 +259,7 @@ def test_the_case_shows_the_ema_check_the_ruling_and_the_money_that_the_chain_mo
 
 
 def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties: Parties, server: Server) -> None:
-    job, liar, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
+    job, liar, worker = parties.post_job(), parties.verifier, parties.workers[0]
     report = job.report(job.claim(worker, 0), evidence=server.client(liar).put_blob(job.id, EVIDENCE))
     server.post(liar, report)
     server.post(parties.judge, job.ruling(report.report, "refused"))
@@ -278,7 +276,7 @@ def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties:
 
 
 def test_a_blind_judge_is_shown_in_its_case(parties: Parties, server: Server) -> None:
-    job, reporter = parties.post_job(), parties.verifiers[0]
+    job, reporter = parties.post_job(), parties.verifier
     report = job.report(job.claim(parties.workers[0], 0), evidence=server.client(reporter).put_blob(job.id, EVIDENCE))
     server.post(reporter, report)
     server.post(parties.judge, job.ruling(report.report, "upheld").model_copy(update={"proof": None}))
@@ -291,10 +289,10 @@ def test_a_blind_judge_is_shown_in_its_case(parties: Parties, server: Server) ->
 def test_the_job_names_who_is_awaited(parties: Parties, server: Server) -> None:
     job, (worker, skipping, _) = parties.post_job(accept=False), parties.workers
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
-    path, (first, second) = f"jobs/{job.read().number}", parties.verifiers
+    path, verifier = f"jobs/{job.read().number}", parties.verifier
 
     def put_status(party: Party, **fields: Any) -> None:
-        role = "verifier" if party in parties.verifiers else "worker"
+        role = "verifier" if party is verifier else "worker"
         server.client(party).put_status(job.id, Status(role=role, account=party.account, **fields))
 
     def wait_for(state: str, text: str) -> str:
@@ -306,25 +304,22 @@ def test_the_job_names_who_is_awaited(parties: Parties, server: Server) -> None:
         wait_until(matches)
         return views[-1]["waits_for"]
 
-    put_status(first, state="accepted")
-    assert short_address(first.account) not in wait_for("unaccepted", short_address(second.account))
+    wait_for("unaccepted", short_address(verifier.account))
     job.accept()
-    put_status(second, state="accepted")
+    put_status(verifier, state="accepted")
     put_status(skipping, state="skipping", reason="it pays 0.07 an hour")
     wait_for("waiting", "it pays 0.07 an hour")
 
     lease = job.claim(worker, 0)
-    put_status(first, state="working")
-    put_status(second, state="working", awaited=(Awaited(worker=lease, seconds=45, seconds_left=15),))
+    put_status(verifier, state="working", awaited=(Awaited(worker=lease, seconds=45, seconds_left=15),))
     wait_for("waiting", short_address(worker.account))
-    for verifier in parties.verifiers:
-        put_status(verifier, state="working")
+    put_status(verifier, state="working")
     assert wait_for("training", "") == ""
 
 
 def test_no_view_shows_the_data_of_a_job_or_the_digest_of_a_blob(parties: Parties, slashed: SlashedJob) -> None:
     paths = ["market", "jobs", f"jobs/{slashed.number}", f"cases/{slashed.case_id}", f"cases/{slashed.number}-2"]
-    paths += [f"accounts/{party.account}" for party in (parties.submitter, slashed.cheat, parties.verifiers[0])]
+    paths += [f"accounts/{party.account}" for party in (parties.submitter, slashed.cheat, parties.verifier)]
     for path in paths:
         text = fetch(slashed.server, path).raise_for_status().text
         assert [secret for secret in (DATA.decode(), EVIDENCE.decode(), *slashed.blobs) if secret in text] == [], path
@@ -383,15 +378,11 @@ def test_each_drop_is_listed_with_its_job_its_time_its_reason_and_its_cost(
 ) -> None:
     job, worker = parties.post_job(), parties.net.party(2 * parties.net.reader.deployment.min_stake)
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
-    manifest, _ = server.put_checkpoint(parties.verifiers[0], job)
+    manifest, _ = server.put_checkpoint(parties.verifier, job)
     for reason in ("it has lost contact", "it was too slow"):
         fields = {"checkpoint": manifest, "dropped": [job.claim(worker, 0)]}
-        server.post(
-            parties.verifiers[0],
-            job.vote(job.build_record(**fields)).model_copy(
-                update={"drops": (Reason(cause=Cause.FAULT, details=reason),)}
-            ),
-        )
+        drops = (Reason(cause=Cause.FAULT, details=reason),)
+        server.post(parties.verifier, job.round_message(job.build_record(**fields), drops=drops))
         job.close_round(**fields)
     state = job.read()
 
@@ -419,12 +410,12 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     parties.net.advance_time(60)
     job.close_round(cursor=4, roster=roster)
     parties.net.advance_time(20)
-    for verifier in parties.verifiers:
-        server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
+    verifier = parties.verifier
+    server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
 
     view = get_json(server, f"jobs/{job.read().number}")
     tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
-    seconds_since_record = view["deadline"] - view["seconds_to_deadline"] - view["events"][0]["time"]
+    seconds_since_record = view["deadline"] - view["seconds_to_deadline"] - view["events"][1]["time"]
     assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"]) - seconds_since_record
     pace = server.client(parties.submitter).get_pace(job.read().number)
     assert pace.seconds_left == view["seconds_left"]
@@ -441,6 +432,6 @@ def test_unfit_records_break_neither_the_index_nor_the_page(parties: Parties, se
         {"roster": (lease, lease), "cursors": (2**32 - 1,) * 2},
         {"roster": (stranger,), "faulty": (stranger,), "dropped": (lease, lease)},
     ):
-        send_record(job.read(), replace(job.build_record(), **changes), parties.verifiers)
+        job.send_record(replace(job.build_record(), **changes))
         for path in ("market", f"jobs/{job.read().number}", f"accounts/{worker.account}"):
             get_json(server, path)

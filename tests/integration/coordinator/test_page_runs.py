@@ -16,13 +16,15 @@ from sentinel_market.network.chain.pools import Pools
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import GenerationMessage
-from sentinel_market.protocol.pool import BACKER_LIMITS, POSTING_SECONDS, Proposal, WorkerEstimate
+from sentinel_market.protocol.pool import POSTING_SECONDS, Proposal, WorkerEstimate, list_backer_limits
+from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from testbed.coordinator import RunningCoordinator
+from testbed.jobs_on_chain import accept_job, settle
 from testbed.localnet import UNIT, LocalNet
-from testbed.small_job import make_listing, make_spec
+from testbed.small_job import DIGEST, make_listing, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.integration.coordinator.test_page import fetch, get_json
 from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool, pledge
@@ -38,7 +40,7 @@ def parties(localnet: LocalNet) -> Parties:
     net = localnet.deploy(acceptance_period=3600)
     worker, organizer, verifier = net.party(10 * UNIT), net.party(), net.verifier()
     return Parties(
-        net=net, submitter=organizer, verifiers=(verifier,), judge=verifier, workers=(worker,) * 3, outsider=worker
+        net=net, submitter=organizer, verifier=verifier, judge=verifier, workers=(worker,) * 3, outsider=worker
     )
 
 
@@ -53,7 +55,7 @@ def server(parties: Parties, tmp_path: Path) -> Iterator[Server]:
 
 
 def open_run(parties: Parties, amount: int = 0, **options: Any) -> int:
-    number = open_pool(parties.net, parties.submitter, parties.verifiers, **options)
+    number = open_pool(parties.net, parties.submitter, parties.verifier, **options)
     if amount:
         pledge(parties.outsider, number, amount)
     return number
@@ -74,7 +76,7 @@ def test_a_run_is_shown_from_its_funding_to_its_model(parties: Parties, server: 
     job.accept()
     roster = [job.claim(worker, 0)]
     job.close_round(cursor=8, roster=roster)
-    server.post(parties.verifiers[0], job.validation(steps=8, loss=2_500_000))
+    server.post(parties.verifier, job.validation(steps=8, loss=2_500_000))
     other = parties.post_job()
     other.close_round(cursor=3, roster=[other.claim(worker, 0)])
     view = get_json(server, f"runs/{number}")
@@ -107,12 +109,12 @@ def test_successors_are_one_run_without_their_discarded_steps(parties: Parties, 
         for steps, loss in losses.items():
             checkpoint = f"{loss:064}"
             job.close_round(cursor=steps, roster=roster, checkpoint=checkpoint, last=steps == max(losses))
-            server.post(parties.verifiers[0], job.validation(checkpoint, steps, loss * 10**6))
+            server.post(parties.verifier, job.validation(checkpoint, steps, loss * 10**6))
             if spec is SPEC:
-                server.post(parties.verifiers[0], GenerationMessage(job=job_id, steps=steps, completions=("",) * 3))
+                server.post(parties.verifier, GenerationMessage(job=job_id, steps=steps, completions=("",) * 3))
 
     def post_successor(first_step: int, loss: int) -> tuple[str, JobSpec]:
-        _, steps = pools.quote_successor(number, 1)
+        _, steps = pools.quote_successor(number)
         start = SPEC.checkpoint_after([first_step], f"{loss:064}")
         spec = replace(SPEC, start=start, training=replace(SPEC.training, steps=steps))
         terms = replace(pools.get_pool(number).terms, job_file=spec.digest(), steps=steps)
@@ -135,7 +137,42 @@ def test_successors_are_one_run_without_their_discarded_steps(parties: Parties, 
     assert view["workers"] == [{"account": worker.account, "steps": 11, "earned": "1.10 TEST"}]
     assert (view["generation"]["job"], view["generation"]["steps"]) == (1, 4)
     assert view["pay"]["released"] == {"amount": "1.10 TEST", "steps": 11}
-    assert dict(view["books"])["Unspent"] == show_amount(pools.quote_successor(number, 1)[0])
+    assert dict(view["books"])["Unspent"] == show_amount(pools.quote_successor(number)[0])
+
+
+@pytest.mark.parametrize(("first_step", "is_tainted"), [(2, False), (4, True)])
+def test_a_run_is_tainted_unless_a_successor_goes_back_before_the_false_update(
+    parties: Parties, server: Server, first_step: int, is_tainted: bool
+) -> None:
+    verifier, worker, pools = parties.verifier, parties.workers[0], parties.submitter.cold_chain.pools
+    number = open_run(parties, 10 * UNIT)
+
+    def start(job_id: str, spec: JobSpec) -> PostedJob:
+        server.client(verifier).put_job_file(job_id, spec.to_bytes())
+        accept_job(job_id, verifier)
+        return PostedJob(parties, job_id, spec)
+
+    first = start(pools.post_job(number), SPEC)
+    roster = [first.claim(worker, 0)]
+    first.close_round(cursor=2, roster=roster)
+    verifier.chain.market.close_round(first.build_record(cursor=4, roster=roster, last=True))
+    settle(first.id, verifier, worker.account, Outcome.FAILED, first_merged_round=3)
+    _, steps = pools.quote_successor(number)
+    spec = replace(
+        SPEC, start=SPEC.checkpoint_after([first_step], DIGEST), training=replace(SPEC.training, steps=steps)
+    )
+    terms = replace(pools.get_pool(number).terms, job_file=spec.digest(), steps=steps)
+    second = start(pools.post_successor(number, terms), spec)
+    second.close_round(cursor=steps, roster=[second.claim(worker, 0)], last=True)
+
+    view = get_json(server, f"runs/{number}")
+
+    assert view["job"]["verdict"]["state"] == ("tainted" if is_tainted else "success")
+    assert (
+        view["summary"]["job"]["state"] == view["job"]["summary"]["state"] == ("tainted" if is_tainted else "finished")
+    )
+    (doubt,) = get_json(server, "jobs/1")["doubts"]
+    assert view["job"]["doubts"] == ([f"In the earlier job 1: {doubt}"] if is_tainted else [])
 
 
 def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties: Parties, server: Server) -> None:
@@ -150,7 +187,7 @@ def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties:
     assert needs["Pay"] == "0.10 TEST for a step, or about 10.00 TEST an hour on CPU"
     assert view["generation"] is None
 
-    verifier, worker = parties.verifiers[0], parties.workers[0]
+    verifier, worker = parties.verifier, parties.workers[0]
     job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
     job.accept()
     job.close_round(cursor=8, roster=[job.claim(worker, 0)])
@@ -164,7 +201,7 @@ def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties:
 
 
 def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> None:
-    verifier = parties.verifiers[0]
+    verifier = parties.verifier
     number = open_run(parties, storage_fee=5 * UNIT, price=10**6)
     assert get_json(server, f"runs/{number}")["prices"] == []
     server.client(verifier).put_listing(make_listing(verifier.account, "verifier"))
@@ -174,7 +211,7 @@ def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> N
     usual = show_amount(0)
     assert prices["storage fee"] == {"offered": "5.00 TEST", "usual": usual, "is_high": True, "is_refundable": True}
     assert (prices["workers"]["is_high"], prices["workers"]["is_refundable"]) == (False, True)
-    assert view["limits"][:-1] == list(BACKER_LIMITS)
+    assert view["limits"][:-1] == list(list_backer_limits(parties.net.reader.pools.get_pool(number)))
     assert any("storage fee" in warning for warning in view["warnings"])
 
 

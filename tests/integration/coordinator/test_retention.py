@@ -73,7 +73,7 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
     parties: Parties, server: Server, is_verifier: bool
 ) -> None:
     job = parties.post_job(stages=2, rounds=RoundsSection(steps=2, checkpoint_steps=5))
-    (verifier, liar), (worker, neighbour, _) = parties.verifiers, parties.workers
+    verifier, (worker, neighbour, _) = parties.verifier, parties.workers
     roster = [job.claim(worker, 0), job.claim(neighbour, 1)]
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     activation, update, unpaid = (
@@ -83,10 +83,10 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
         server.post(worker, message)
     old, unnamed, new = (server.put_checkpoint(verifier, job) for _ in range(3))
     for manifest, _ in (old, unnamed):
-        server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=2)))
+        server.post(verifier, job.round_message(job.build_record(checkpoint=manifest, cursor=2)))
     for blob in (activation, update, old[0]):
         if is_verifier:
-            server.post(liar, job.finding(roster[0], evidence=blob))
+            server.post(verifier, job.report(roster[0], evidence=blob))
         else:
             server.post(neighbour, job.update(roster[1], server.copy_blob(neighbour, job, blob), cursor=20))
     assert get_status(server.post, neighbour, job.update(roster[1], unpaid)) == 409
@@ -97,7 +97,7 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
         query = select(BLOBS.c.party).filter_by(job=job.id, digest=digest)
         return next(iter(server.running.app.state.coordinator.database.engine.fetch_column(query)), None)
 
-    hostile = liar.account if is_verifier else neighbour.key.address
+    hostile = verifier.account if is_verifier else neighbour.key.address
     client = server.client(verifier)
     wait_until(lambda: not client.has_blob(job.id, unnamed[0]) and get_payer(activation) == hostile)
     wait_until(lambda: get_payer(unnamed[0]) is None)  # The database forgets blobs after the store has deleted them.
@@ -110,7 +110,7 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     parties: Parties, server: Server, keep_history: bool
 ) -> None:
     job = parties.post_job(rounds=RoundsSection(steps=2, checkpoint_steps=5, keep_history=keep_history))
-    verifier, worker = parties.verifiers[0], parties.workers[0]
+    verifier, worker = parties.verifier, parties.workers[0]
     lease = job.claim(worker, 0)
     client = server.client(verifier)
     data, evidence = client.put_blob(job.id, DATA), client.put_blob(job.id, tensor_file("weights.weights"))
@@ -124,10 +124,9 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     for cursor, blob in ((5, old_update), (6, new_update), (0, data), (0, evidence), (0, best[1])):
         server.post(worker, job.update(lease, server.copy_blob(worker, job, blob), cursor))
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
-        server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
-    server.post(verifier, job.validation(old[0], 4, 0))  # No other verifier agrees.
-    for party in parties.verifiers:
-        server.post(party, job.validation(best[0], 2))
+        server.post(verifier, job.round_message(job.build_record(checkpoint=checkpoint, cursor=cursor)))
+    server.post(verifier, job.validation(best[0], 2))
+    server.post(verifier, job.validation(old[0], 4, 3_000_000))
 
     def close_round(checkpoint: str, cursor: int) -> None:
         """Return when the retention task has seen the record, and has begun its next pass."""
@@ -151,13 +150,13 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
 
 def test_saved_checkpoints_outlive_the_history_and_a_restart(parties: Parties, server: Server) -> None:
     job = parties.post_job(save_steps=5, rounds=RoundsSection(steps=2, checkpoint_steps=2))
-    verifier, lease = parties.verifiers[0], job.claim(parties.workers[0], 0)
+    verifier, lease = parties.verifier, job.claim(parties.workers[0], 0)
     client = server.client(verifier)
     client.put_job_file(job.id, job.spec.to_bytes())
     evidence = client.put_blob(job.id, b"evidence")
     checkpoints = {cursor: server.put_checkpoint(verifier, job) for cursor in (4, 6, 8, 9)}
     for cursor, blobs in checkpoints.items():
-        server.post(verifier, job.vote(job.build_record(checkpoint=blobs[0], cursor=cursor)))
+        server.post(verifier, job.round_message(job.build_record(checkpoint=blobs[0], cursor=cursor)))
         job.close_round(checkpoint=blobs[0], cursor=cursor, roster=[lease])
     wait_until(lambda: not client.has_blob(job.id, checkpoints[4][1]))
 
@@ -170,7 +169,7 @@ def test_saved_checkpoints_outlive_the_history_and_a_restart(parties: Parties, s
 
 
 def test_a_job_that_ends_without_its_last_checkpoint_keeps_the_updates(parties: Parties, server: Server) -> None:
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     client = server.client(verifier)
     update, other = client.put_blob(job.id, tensor_file("codes")), client.put_blob(job.id, b"evidence")
     earlier = server.put_checkpoint(verifier, job)
@@ -186,7 +185,7 @@ def test_a_job_that_ends_without_its_last_checkpoint_keeps_the_updates(parties: 
 
 def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> None:
     job = parties.post_job(tokenizer=TokenizerSection(digest=digest_blob(b"tokenizer"), size=9))
-    verifier, worker = parties.verifiers[0], parties.workers[0]
+    verifier, worker = parties.verifier, parties.workers[0]
     lease = job.claim(worker, 0)
     client = server.client(parties.submitter)
     data, tokenizer = client.put_blob(job.id, DATA), client.put_blob(job.id, b"tokenizer")
@@ -198,9 +197,7 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
     wait_until(lambda: get_status(server.client(worker).has_blob, job.id, data) == 403)
 
     for checkpoint, steps, loss in ((first, 5, 300), (best, 10, 100), (last, 20, 200)):
-        for party in parties.verifiers:
-            server.post(party, job.validation(checkpoint[0], steps, loss))
-    server.post(verifier, job.finding(lease))
+        server.post(verifier, job.validation(checkpoint[0], steps, loss))
     report = job.report(lease, evidence=server.client(verifier).put_blob(job.id, b"evidence"))
     server.post(verifier, report)
     server.post(parties.judge, job.ruling(report.report))
@@ -212,7 +209,7 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
         server.running.start()
 
     restart_after(0)
-    client.read_feed(job.id, after=7, wait=1)  # The sweep runs in the meantime.
+    client.read_feed(job.id, after=6, wait=1)  # The sweep runs in the meantime.
     intermediate = (update, report.report.evidence, *first)
     assert all(client.has_blob(job.id, blob) for blob in intermediate)
 
@@ -223,7 +220,7 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
     restart_after(2)
     wait_until(lambda: not client.has_blob(job.id, data))
     assert all(client.has_blob(job.id, blob) for blob in (*best, *last, tokenizer))
-    assert len(client.read_feed(job.id).messages) == 10
+    assert len(client.read_feed(job.id).messages) == 6
 
     restart_after(23)
     wait_until(lambda: client.get_job_file(job.read()) is None)

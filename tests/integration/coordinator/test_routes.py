@@ -40,7 +40,7 @@ from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import encode_calldata
 from testbed.localnet import Party, new_key
 from testbed.small_job import DATA, make_listing
-from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status
+from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, make_finding
 from tests.support.open_runs import open_pool
 
 pytestmark = pytest.mark.chain
@@ -154,7 +154,7 @@ class PreparedJob:
 
     def get_body(self, path: str, account: str) -> bytes:
         """Return a valid body for a request of this account."""
-        role = "verifier" if account == self.job.parties.verifiers[0].account else "worker"
+        role = "verifier" if account == self.job.parties.verifier.account else "worker"
         own_bodies = {
             "/listings/{role}": make_listing(account).to_bytes(),
             "/jobs/{job}/status": Status(role=role, account=account, state="working").to_bytes(),
@@ -176,8 +176,8 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
     server = Server(parties, running)
     submitter = server.client(parties.submitter)
     submitter.put_job_file(job.id, job.spec.to_bytes())
-    finding = sign_message(parties.verifiers[0].key, job.finding(accused))
-    server.client(parties.verifiers[0]).post_message(job.id, finding.envelope)
+    finding = sign_message(parties.verifier.key, job.accuse(make_finding(accused)))
+    server.client(parties.verifier).post_message(job.id, finding.envelope)
     parameters = {
         "job": job.id,
         "digest": submitter.put_blob(job.id, DATA),
@@ -187,12 +187,12 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
         "address": worker.account,
         "case_id": f"{job.read().number}-1",
         "number": str(job.read().number),
-        "pool": str(open_pool(parties.net, parties.outsider, parties.verifiers)),
+        "pool": str(open_pool(parties.net, parties.outsider, parties.verifier)),
     }
     bodies = {
         "/jobs/{job}/blobs/{digest}": DATA,
         "/jobs/{job}/uploads/{digest}": DATA,
-        "/jobs/{job}/feed": sign_message(parties.verifiers[0].key, job.validation()).envelope.to_bytes(),
+        "/jobs/{job}/feed": sign_message(parties.verifier.key, job.validation()).envelope.to_bytes(),
         "/jobs/{job}/file": job.spec.to_bytes(),
         "/rpc": b'{"method": "eth_chainId"}',
         "/faucet": FaucetRequest(account=new_key().address, hot_key=new_key().address).to_bytes(),
@@ -273,7 +273,7 @@ def describe_mint(parties: Parties) -> dict[str, Any]:
 def test_every_route_against_every_role(parties: Parties, prepared: PreparedJob) -> None:
     server, job = prepared.server, prepared.job
     worker, departed, dropped = parties.workers
-    verifier, judge, owner, stranger = parties.verifiers[0], parties.judge, parties.net.owner, new_key()
+    verifier, judge, owner, stranger = parties.verifier, parties.judge, parties.net.owner, new_key()
     staker = parties.net.party(parties.net.reader.deployment.min_stake)
     mint = describe_mint(parties)
 
@@ -321,7 +321,7 @@ def test_every_route_against_every_role(parties: Parties, prepared: PreparedJob)
         "owner, without a report": (owners_token, {Audience.JUDGES}),
         "expired token": (token(verifier.key, verifier.account, TOKEN_SECONDS + 60), set(), 401),
         "token for another chain": (token(verifier.key, verifier.account, chain_id=5), set()),
-        "token for another market": (token(verifier.key, verifier.account, market=stranger.address), set()),
+        "token for other contracts": (token(verifier.key, verifier.account, court=stranger.address), set()),
         "worker": (token(worker.key, worker.account), PARTY | STAKER),
         "verifier": (token(verifier.key, verifier.account), PARTY | VERIFIER | {Audience.STATUS_AUTHORS}),
         "verifier's account": (
@@ -359,7 +359,7 @@ def make_real(case: schemathesis.Case, prepared: PreparedJob, account: str, data
     if isinstance(case.body, dict) and "role" in case.body:
         case.body |= {"role": "worker", "account": account}
     if isinstance(case.body, dict) and case.path == "/rpc":
-        text = st.sampled_from(["latest", "0x1", "0x" + prepared.job.id, prepared.server.domain.market])
+        text = st.sampled_from(["latest", "0x1", "0x" + prepared.job.id, prepared.server.domain.court])
         text |= st.from_regex("0x(02)?([0-9a-f]{2}){0,40}", fullmatch=True)
         call = st.dictionaries(st.sampled_from(["to", "data", "value", "fromBlock", "toBlock"]), text)
         params = data.draw(st.lists(text | call, max_size=2) | st.just(case.body.get("params", [])))

@@ -73,9 +73,8 @@ def test_a_job_without_records_or_with_only_empty_ones_is_stalled_everywhere(
         server.running.start()
         wait_until(lambda: count_stalled(server) == 1)
 
-        for verifier in parties.verifiers:
-            status = Status(role="verifier", account=verifier.account, state="working", reason="it lacks gas")
-            server.client(verifier).put_status(job.id, status)
+        status = Status(role="verifier", account=parties.verifier.account, state="working", reason="it lacks gas")
+        server.client(parties.verifier).put_status(job.id, status)
         assert read_states(number) == {"stalled"}
         view = get_json(server, f"jobs/{number}")
         assert "stalled" in view["waits_for"]

@@ -14,6 +14,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.api import MAX_STATUS_BYTES
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.status import MAX_AWAITED, Awaited, Status
 from testbed.small_job import WORKER
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
@@ -22,16 +23,16 @@ pytestmark = pytest.mark.chain
 
 
 def test_a_status_is_the_senders_own_and_is_bounded(parties: Parties, server: Server) -> None:
-    job, verifier, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
+    job, verifier, worker = parties.post_job(), parties.verifier, parties.workers[0]
     awaited = (Awaited(worker=WORKER, seconds=2**32 - 1, seconds_left=2**32 - 1),) * MAX_AWAITED
     largest = Status(role="verifier", account=verifier.account, state="preparing", reason='"' * 1000, awaited=awaited)
     server.client(verifier).put_status(job.id, largest)
 
-    for sender, account in ((worker, verifier), (parties.verifiers[1], verifier), (worker, worker)):
+    for sender, account in ((worker, verifier), (parties.judge, verifier), (worker, worker)):
         refusal = Status(role="verifier", account=account.account, state="refused")
         assert get_status(server.client(sender).put_status, job.id, refusal) == 403
     with httpx.Client(base_url=server.url, headers=server.headers(verifier), trust_env=False, timeout=60) as http:
-        bodies = (bytes(MAX_STATUS_BYTES + 1), largest.to_bytes().replace(b'\\"\\"\\"', b"\\u001b", 1))
+        bodies = (bytes(MAX_STATUS_BYTES + 100), largest.to_bytes().replace(b'\\"\\"\\"', b"\\u001b", 1))
         assert [http.put(f"/jobs/{job.id}/status", content=body).status_code for body in bodies] == [413, 422]
 
     server.running.stop()
@@ -40,10 +41,25 @@ def test_a_status_is_the_senders_own_and_is_bounded(parties: Parties, server: Se
     assert [(row.key, row.status) for row in seen] == [(verifier.key.address, largest)]
 
 
+def test_each_worker_of_a_large_job_learns_that_it_is_turned_away(parties: Parties, server: Server) -> None:
+    job, verifier, worker = parties.post_job(replicas=176, steps=176), parties.verifier, parties.workers[0]
+    lease = job.claim(worker, 0)
+    leases = (lease, *(LeaseId(slot, 2**32 - 1) for slot in range(1, 176)))
+    awaited = (Awaited(worker=WORKER, seconds=2**32 - 1, seconds_left=2**32 - 1),) * MAX_AWAITED
+    fields = {"state": "working", "reason": '"' * 1000, "awaited": awaited, "turned_away": leases}
+    server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, **fields))
+
+    client = server.client(worker)
+    seen = client.put_status(job.id, Status(role="worker", account=worker.account, state="preparing"))
+
+    assert lease in next(row.status for row in seen if row.status.role == "verifier").turned_away
+    assert get_status(client.put_status, job.id, Status(role="worker", account=worker.account, **fields)) == 413
+
+
 def test_a_status_changes_after_the_coordinators_clock_was_set_back(
     parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     client = server.client(verifier)
     client.put_status(job.id, Status(role="verifier", account=verifier.account, state="preparing"))
     monkeypatch.setattr("sentinel_market.coordinator.services.statuses.time", SimpleNamespace(time=lambda: 1000.0))
@@ -55,7 +71,7 @@ def test_workers_without_a_slot_displace_only_each_other(
     parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(statuses, "MAX_SKIPPING_WORKERS", 1)
-    job, verifier, (holder, older, newer) = parties.post_job(), parties.verifiers[0], parties.workers
+    job, verifier, (holder, older, newer) = parties.post_job(), parties.verifier, parties.workers
     job.claim(holder, 0)
     server.client(holder).read_feed(job.id)
     server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
@@ -66,7 +82,7 @@ def test_workers_without_a_slot_displace_only_each_other(
 
 
 def test_presence_renews_a_status_and_notices_an_outage(parties: Parties, server: Server, tmp_path: Path) -> None:
-    job, verifier, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
+    job, verifier, worker = parties.post_job(), parties.verifier, parties.workers[0]
     participant = Participant(
         chain=ChainClient.connect(replace(parties.net.network, contact_seconds=6)),
         coordinator=server.client(worker),
@@ -94,7 +110,7 @@ def test_presence_renews_a_status_and_notices_an_outage(parties: Parties, server
 
 
 def test_a_worker_gets_only_the_statuses_that_explain_its_wait(parties: Parties, server: Server) -> None:
-    job, verifier, (reader, late, _) = parties.post_job(replicas=3), parties.verifiers[0], parties.workers
+    job, verifier, (reader, late, _) = parties.post_job(replicas=3), parties.verifier, parties.workers
     leases = [job.claim(worker, slot) for slot, worker in enumerate(parties.workers)]
     for worker in parties.workers:
         server.client(worker).put_status(job.id, Status(role="worker", account=worker.account, state="working"))

@@ -21,7 +21,7 @@ from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, plan_storage
-from sentinel_market.protocol.messages import Envelope, Reason, VoteMessage, sign_message
+from sentinel_market.protocol.messages import Envelope, Reason, sign_message
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, MalformedError
 from testbed.coordinator import RunningCoordinator
@@ -58,7 +58,7 @@ def test_the_feed_keeps_its_order_and_takes_a_message_once(
     assert get_status(server.post, worker, job.update(lease, digest_blob(b"update"))) == 409
     blob = client.put_blob(job.id, b"update")
     sent = [server.post(worker, job.update(lease, blob, cursor)) for cursor in (0, 1, 2, 1)][:3]
-    sent += [server.post(verifier, job.validation()) for verifier in parties.verifiers]
+    sent += [server.post(parties.verifier, job.validation(steps=steps)) for steps in range(2)]
 
     pages = [client.read_feed(job.id)]
     while pages[-1].more:
@@ -76,7 +76,7 @@ def test_long_polls_hold_no_thread_and_are_limited_for_each_party(parties: Parti
         polls = [threads.submit(reader.read_feed, job.id, wait=30) for _ in range(51)]
         refused = next(as_completed(polls))
         assert get_status(refused.result) == 429
-        envelope = server.post(parties.verifiers[0], job.validation())
+        envelope = server.post(parties.verifier, job.validation())
         assert all(poll.result().messages[0].envelope == envelope for poll in polls if poll is not refused)
 
 
@@ -102,8 +102,8 @@ def test_neither_a_stranger_nor_a_worker_pushes_out_data(parties: Parties, start
     for worker, claimed in ((honest, honest_lease), (successor, job.claim(successor, 0))):
         server.post(worker, job.update(claimed, server.client(worker).put_blob(job.id, secrets.token_bytes(900_000))))
         assert server.client(worker).has_blob(job.id, data)
-    server.put_checkpoint(parties.verifiers[0], job)
-    server.post(parties.verifiers[0], job.validation())
+    server.put_checkpoint(parties.verifier, job)
+    server.post(parties.verifier, job.validation())
 
 
 def test_other_workers_and_the_submitter_cannot_take_a_workers_share(
@@ -124,11 +124,11 @@ def test_other_workers_and_the_submitter_cannot_take_a_workers_share(
 
 
 def test_workers_that_come_and_go_cannot_use_up_a_verifiers_share(parties: Parties, server: Server) -> None:
-    job, worker, client = parties.post_job(), parties.workers[0], server.client(parties.verifiers[0])
+    job, worker, client = parties.post_job(), parties.workers[0], server.client(parties.verifier)
     client.put_job_file(job.id, job.spec.to_bytes())
     client.put_blob(job.id, secrets.token_bytes(plan_storage(job.spec).verifier.size))
     job.leave(worker, job.claim(worker, 0))
-    assert get_status(client.put_blob, job.id, b"a vote") == 413
+    assert get_status(client.put_blob, job.id, b"a manifest") == 413
 
     job.claim(worker, 0)
     for _ in range(2):  # The newest checkpoint and the best one, as before the verifier unloads a job.
@@ -154,7 +154,7 @@ def test_a_job_whose_checkpoint_would_exceed_a_cap_cannot_be_accepted(
 
 
 def test_uploads_at_the_same_time_share_one_limit(parties: Parties, start_server: StartServer) -> None:
-    server = start_server(max_job_bytes=6_000_000)
+    server = start_server(max_job_bytes=4_000_000)
     job = parties.post_job()
     client = server.client(parties.submitter)
     with ThreadPoolExecutor(8) as threads:
@@ -167,7 +167,7 @@ def test_later_uploads_do_not_get_an_earlier_one_refused(
     parties: Parties, start_server: StartServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blob_bytes = 1_200_000  # A smaller upload is checked only when it is complete.
-    server = start_server(max_job_bytes=20 * blob_bytes)
+    server = start_server(max_job_bytes=10 * blob_bytes)
     job, client = parties.post_job(), server.client(parties.submitter)
     all_arrived, first_answered = threading.Barrier(3), threading.Event()
     check_upload = BlobRepository.check_upload
@@ -216,20 +216,16 @@ def test_a_full_disk_refuses_blobs_and_keeps_the_feed_going(parties: Parties, st
     with pytest.raises(RequestRefusedError, match="disk is full") as refusal:
         server.client(parties.submitter).put_blob(job.id, DATA)
     assert refusal.value.lacks_room
-    server.post(parties.verifiers[0], job.validation())
+    server.post(parties.verifier, job.validation())
 
 
 def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_server: StartServer) -> None:
     server = start_server(max_blob_bytes=1000)
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     feed, blob = f"/jobs/{job.id}/feed", f"/jobs/{job.id}/blobs/{digest_blob(DATA)}"
     good = sign_message(verifier.key, job.validation()).envelope
-    long_vote = VoteMessage(
-        job=job.id,
-        record=job.build_record(),
-        signature="0" * 130,
-        drops=(Reason(cause=Cause.QUALIFYING_STEP, details="x" * 1000),) * 25,
-    )
+    drops = (Reason(cause=Cause.QUALIFYING_STEP, details="x" * 1000),) * 30
+    too_long = job.round_message(job.build_record(), drops=drops)
     table = [
         ("PUT", blob, b"other bytes", 422),
         ("PUT", blob, bytes(1001), 413),
@@ -241,7 +237,7 @@ def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_se
         ("POST", feed, b'"' * 2**20, 413),
         ("POST", feed, Envelope(text=good.text + " ", signature=good.signature).to_bytes(), 422),
         ("POST", feed, Envelope(text=good.text, signature="0" * 130).to_bytes(), 422),
-        ("POST", feed, sign_message(verifier.key, long_vote).envelope.to_bytes(), 413),
+        ("POST", feed, sign_message(verifier.key, too_long).envelope.to_bytes(), 413),
         ("GET", f"{feed}?after=-1", None, 422),
         ("GET", f"{feed}?after={'9' * 5000}", None, 422),
         ("GET", f"{feed}?wait=nan", None, 422),
@@ -257,7 +253,7 @@ def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_se
 
 def test_an_upload_that_stalls_is_cut_off_and_leaves_nothing(parties: Parties, start_server: StartServer) -> None:
     server = start_server(idle_seconds=0.5)
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     blob = f"/jobs/{job.id}/blobs/{digest_blob(DATA)}"
     with socket.create_connection(("127.0.0.1", server.running.port), timeout=60) as stalled:
         token = server.headers(verifier)["Authorization"]
@@ -286,8 +282,8 @@ def test_a_reader_that_stalls_is_cut_off(parties: Parties, start_server: StartSe
 
 
 def test_a_restart_keeps_the_feed_the_blobs_and_the_counts(parties: Parties, start_server: StartServer) -> None:
-    server = start_server(max_job_bytes=8_000_000)
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    server = start_server(max_job_bytes=6_000_000)
+    job, verifier = parties.post_job(), parties.verifier
     client = server.client(verifier)
     blob = client.put_blob(job.id, bytes(900_000))
     server.post(verifier, job.validation())
@@ -307,7 +303,7 @@ def test_a_restart_keeps_the_feed_the_blobs_and_the_counts(parties: Parties, sta
 
 
 def test_after_a_loss_of_storage_the_parties_upload_everything_again(parties: Parties, server: Server) -> None:
-    job, verifier = parties.post_job(), parties.verifiers[0]
+    job, verifier = parties.post_job(), parties.verifier
     worker = parties.workers[0]
     lease = job.claim(worker, 0)
     update = server.post(worker, job.update(lease, server.client(worker).put_blob(job.id, b"update")))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,13 +11,21 @@ import pytest
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import CutMessage, QualifyingStepMessage, Signed, open_envelope
+from sentinel_market.protocol.messages import QualifyingStepMessage, Signed, open_envelope
 from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_roster, plan_round
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.proofs import make_proof
-from testbed.jobs_on_chain import send_record
 from testbed.localnet import Party
-from tests.integration.coordinator.support import AUDIT_KEY, CLAIM, Parties, Server, get_status, tensor_file, wait_until
+from tests.integration.coordinator.support import (
+    AUDIT_KEY,
+    CLAIM,
+    Parties,
+    Server,
+    get_status,
+    make_finding,
+    tensor_file,
+    wait_until,
+)
 from tests.integration.coordinator.test_page import get_json
 
 pytestmark = pytest.mark.chain
@@ -27,7 +36,7 @@ class Swarm:
     """Three replicas of one stage. The workers of slots 0 and 1 are on the roster, and the third is a newcomer."""
 
     def __init__(self, parties: Parties, server: Server, **rounds: Any) -> None:
-        self.server, self.workers, self.verifier = server, parties.workers, parties.verifiers[0]
+        self.server, self.workers, self.verifier = server, parties.workers, parties.verifier
         sections = RoundsSection(steps=LOCAL_STEPS, **rounds)
         self.job = parties.post_job(replicas=3, steps=48, local_steps=LOCAL_STEPS, rounds=sections)
         self.client = server.client(self.verifier)
@@ -60,7 +69,7 @@ class Swarm:
         manifest = CheckpointManifest(stages=(digest_blob(state),), updates=(merged,))
         return self.client.put_blob(self.job.id, manifest.to_bytes()), merged
 
-    def close_round(self, checkpoint: str, *merged: int, faulty: Collection[LeaseId] = (), **vote: Any) -> None:
+    def close_round(self, checkpoint: str, *merged: int, faulty: Collection[LeaseId] = (), **fields: Any) -> None:
         """Record the newest updates of the workers in the slots `merged`."""
         results = [
             ReplicaResult(
@@ -76,9 +85,9 @@ class Swarm:
         record = build_record(
             self.plan, results, checkpoint=checkpoint, roster=roster, dropped=faulty, faulty=faulty, last=False
         )
-        self.server.post(self.verifier, self.job.vote(record).model_copy(update=vote))
-        send_record(self.job.read(), record, self.job.parties.verifiers)
-        self.plan = plan_round(self.job.id, self.job.spec, record, self.server.domain.record_digest(record))
+        self.server.post(self.verifier, self.job.round_message(record, **fields))
+        self.job.send_record(record)
+        self.plan = plan_round(self.job.id, self.job.spec, record, record.digest())
 
     def has(self, *digests: str) -> list[bool]:
         return [self.client.has_blob(self.job.id, digest) for digest in digests]
@@ -93,8 +102,6 @@ def test_a_record_delivers_the_merged_update_and_one_update_of_each_paid_worker(
     swarm = Swarm(parties, server, keep_history=True)
     job, submitter, newcomer = swarm.job, parties.submitter, parties.workers[2]
     server.post(newcomer, QualifyingStepMessage(job=job.id, worker=swarm.leases[2], claim=CLAIM))
-    cut = CutMessage(job=job.id, parent=swarm.plan.parent, steps=0, feed="f" * 32)
-    assert [get_status(server.post, party, cut) for party in (swarm.verifier, newcomer)] == [200, 403]
     late = swarm.send(1)
     paid = swarm.send(0, previous=swarm.sent[1].digest)
     (manifest, merged), (_, rival) = swarm.put_manifest(), swarm.put_manifest()
@@ -143,8 +150,8 @@ def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(pa
     for loss, faulty in ((2, []), (1, [swarm.leases[1]])):
         swarm.send(0, loss=loss)
         swarm.send(1, loss=90)
-        swarm.close_round(swarm.put_manifest()[0], 0, faulty=faulty)
-    server.post(swarm.verifier, swarm.job.finding(swarm.leases[1]).model_copy(update={"replica": 1, "cursor": 4}))
+        findings = tuple(make_finding(lease, replica=1, cursor=4) for lease in faulty)
+        swarm.close_round(swarm.put_manifest()[0], 0, faulty=faulty, findings=findings)
     swarm.send(0, loss=90)
 
     path = f"jobs/{swarm.job.read().number}"
@@ -161,3 +168,20 @@ def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(pa
     assert [(slot["slot"], slot["state"]) for (slot,) in view["grid"][1:]] == [(1, "vacant"), (2, "joining")]
     assert [finding["step"] for finding in view["findings"]] == [14]
     assert view["swarm_rounds"][1]["recorded_steps"] == {"0": 4, "1": 0}
+
+
+def test_the_page_counts_the_left_out_steps_of_recorded_rounds_once(parties: Parties, server: Server) -> None:
+    swarm = Swarm(parties, server)
+    manifest, _ = swarm.put_manifest()
+    swarm.send(0)
+    swarm.send(1)
+    swarm.close_round(manifest, 0, 1, left_out=(1,))
+    recorded = parties.net.reader.market.newest_record(swarm.job.read())
+    # A verifier that restarts may explain a record again, or decide on a record that never reaches the chain.
+    server.post(swarm.verifier, swarm.job.round_message(recorded, left_out=(1,), flagged=(1,)))
+    server.post(swarm.verifier, swarm.job.round_message(replace(recorded, last=True), left_out=(0, 1)))
+
+    view = get_json(server, f"jobs/{swarm.job.read().number}")
+
+    assert view["doubts"] == [f"The loss check left {LOCAL_STEPS} recorded steps out of the model."]
+    assert view["swarm_rounds"][0]["outcomes"] == {"0": "merged", "1": "left_out"}

@@ -81,8 +81,8 @@ def test_old_empty_blocks_go_and_records_and_the_clock_stay(anvil: Anvil, monkey
     monkeypatch.setattr(anvil_module, "COMPACTION_BLOCKS", 100)
     net = deploy(anvil)
     worker, verifier = net.party(5 * UNIT), net.party()
-    job_id = post_job(net, net.party(), [verifier])
-    record = close_round(job_id, [verifier], worker.chain.market.claim_slot(job_id, 0, worker.account), 3)
+    job_id = post_job(net, net.party(), verifier)
+    record = close_round(job_id, verifier, worker.chain.market.claim_slot(job_id, 0, worker.account), 3)
     empty_block = net.reader.block_number() + 1
     net.chain.rpc("anvil_mine", hex(100), "0x0")
     earlier = net.reader.head_time()
@@ -106,7 +106,7 @@ def test_an_index_catches_up_across_the_blocks_that_are_gone(
         indexer = indexer_module.Indexer(net.reader, database.engine)
         net.chain.rpc("anvil_mine", hex(1), "0x0")
         assert any(indexer.step() for _ in range(10))
-        post_job(net, submitter, [verifier])
+        post_job(net, submitter, verifier)
         net.chain.rpc("anvil_mine", hex(100), "0x0")
         anvil.tick()
 

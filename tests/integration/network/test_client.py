@@ -53,7 +53,6 @@ def test_missing_gas_is_named_with_the_way_out(net: TestNetwork) -> None:
         ({"stake": UNIT // 2}, f"stake is {UNIT // 2}, but this network allows only {2 * UNIT} to {2 * UNIT}"),
         ({"stages": 129}, "stages is 129, but this network allows only 1 to 128"),
         ({"deadline": 60}, "deadline is 60, but"),
-        ({"threshold": 2}, "threshold is 2, but"),
         (
             {"price": 10**6 * UNIT},
             r"cannot post the job \w+: this needs 10200000.102 TEST, and 0x\w+ has 10000 TEST",
@@ -63,14 +62,14 @@ def test_missing_gas_is_named_with_the_way_out(net: TestNetwork) -> None:
 def test_wrong_terms_are_refused_in_a_sentence(net: TestNetwork, changes: dict[str, int], sentence: str) -> None:
     party = net.party()
     with pytest.raises(TransactionRejectedError, match=sentence):
-        post_job(net, party, [party], **changes)
+        post_job(net, party, party, **changes)
 
 
 def test_numbers_that_do_not_fit_their_solidity_type_are_named(net: TestNetwork) -> None:
     party = net.party()
     vault = party.cold_chain.vault
     calls = {
-        "steps": lambda: post_job(net, party, [party], steps=2**32),
+        "steps": lambda: post_job(net, party, party, steps=2**32),
         "limit": lambda: vault.set_hot_key(None, 2**128),
         "amount": lambda: vault.unbond(party.account, 2**128),
         "value": lambda: party.cold_chain.token.transfer(party.account, 2**256),
@@ -82,16 +81,16 @@ def test_numbers_that_do_not_fit_their_solidity_type_are_named(net: TestNetwork)
 
 def test_refusals_during_a_job_are_sentences(net: TestNetwork) -> None:
     worker, verifier = net.party(stake=2 * UNIT), net.party()
-    job_id = post_job(net, verifier, [verifier])
+    job_id = post_job(net, verifier, verifier)
     with pytest.raises(
         TransactionRejectedError, match="cannot claim slot 0: this needs 2 TEST of free stake, and the account has 0"
     ):
         verifier.chain.market.claim_slot(job_id, 0, verifier.account)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
-    with pytest.raises(TransactionRejectedError, match="only 0 of the 1 required signatures"):
-        close_round(job_id, [worker], claim, 1)
+    with pytest.raises(TransactionRejectedError, match=f"is neither the account {verifier.account} nor its hot key"):
+        close_round(job_id, worker, claim, 1)
     with pytest.raises(TransactionRejectedError, match="stage 0 has only 10 left") as caught:
-        close_round(job_id, [verifier], claim, 11)
+        close_round(job_id, verifier, claim, 11)
     assert caught.value.name == "TooManySteps"
     assert caught.value.values["stepsLeft"] == 10
     with pytest.raises(TransactionRejectedError, match="there is no job 0000"):
@@ -102,14 +101,14 @@ def test_the_largest_job_can_be_read(net: TestNetwork) -> None:
     party, bounds = net.party(), net.reader.deployment.bounds
     allowed = tuple(new_key().address for _ in range(bounds.max_allowed_workers))
     shape = {"stages": bounds.max_stages, "replicas": bounds.max_slots // bounds.max_stages}
-    job_id = post_job(net, party, [party], allowed_workers=allowed, **shape)
+    job_id = post_job(net, party, party, allowed_workers=allowed, **shape)
     assert len(net.reader.market.get_job(job_id).slots) == bounds.max_slots
 
 
 def test_lists_have_all_their_pages(localnet: LocalNet, monkeypatch: pytest.MonkeyPatch) -> None:
     net = localnet.deploy()
     party = net.party()
-    job_ids = [post_job(net, party, [party]) for _ in range(4)]
+    job_ids = [post_job(net, party, party) for _ in range(4)]
     monkeypatch.setattr("sentinel_market.network.chain.reader.PAGE_SIZE", 2)
     assert net.reader.market.list_jobs() == job_ids
 

@@ -116,8 +116,8 @@ def scenario(net: TestNetwork, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 def job_id(scenario: FaultScenario) -> str:
     """A job with one record."""
     party = scenario.net.party(stake=2 * UNIT)
-    job_id = post_job(scenario.net, party, [party])
-    close_round(job_id, [party], party.chain.market.claim_slot(job_id, 0, party.account), 1)
+    job_id = post_job(scenario.net, party, party)
+    close_round(job_id, party, party.chain.market.claim_slot(job_id, 0, party.account), 1)
     return job_id
 
 
@@ -216,10 +216,10 @@ def test_a_node_can_neither_hide_nor_forge_a_record(scenario: FaultScenario, job
 
 def test_nobody_waits_for_a_record_that_was_undone(scenario: FaultScenario) -> None:
     party, client = scenario.net.party(stake=2 * UNIT), scenario.connect()
-    job_id = post_job(scenario.net, party, [party])
+    job_id = post_job(scenario.net, party, party)
     party.chain.market.claim_slot(job_id, 0, party.account)
     with scenario.reorganized_away():
-        close_round(job_id, [party], LeaseId(0, 1), 1)
+        close_round(job_id, party, LeaseId(0, 1), 1)
         job = client.market.get_job(job_id)
     with pytest.raises(ReorganizationError):
         client.market.list_records(job)

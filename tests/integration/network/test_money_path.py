@@ -21,28 +21,28 @@ def test_a_job_pays_everybody_and_refunds_the_rest(localnet: LocalNet, decimals:
     net, unit = localnet.deploy(decimals=decimals), 10**decimals
     market, vault, token = net.reader.market, net.reader.vault, net.reader.token
     submitter, worker = net.party(), net.party(stake=3 * unit)
-    verifiers = [net.verifier() for _ in range(3)]
+    verifier = net.verifier()
     assert net.reader.deployment.min_stake == 2 * unit
 
-    terms, salt = make_terms(net, verifiers), secrets.token_bytes(32)
+    terms, salt = make_terms(net, verifier), secrets.token_bytes(32)
     job_id = submitter.cold_chain.market.post_job(terms, salt)
     posted = market.get_job(job_id)
     assert posted.terms == terms
     assert posted.number == 1
     assert posted.submitter == submitter.account
-    assert posted.budget == market.compute_budget(terms) == 1326 * unit // 1000
-    assert show_amount(posted.budget) == "1.33 TEST"
+    assert posted.budget == market.compute_budget(terms) == 1122 * unit // 1000
+    assert show_amount(posted.budget) == "1.12 TEST"
     assert market.list_jobs() == [job_id] == [market.find_job_id(1)]
     assert market.find_job_id(2) is market.newest_record(posted) is posted.slots[0].newest is None
 
-    acceptance = accept_job(job_id, verifiers)
+    acceptance = accept_job(job_id, verifier)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     assert [held.id for held in market.list_held_leases(worker.account)] == [claim]
     assert vault.get_account(worker.account).free_stake == unit
     assert market.get_job(job_id).holders[claim].key == worker.key.address
     assert not market.get_job(job_id, block=posted.block).holders
-    first = close_round(job_id, verifiers[:2], claim, 4)
-    last = close_round(job_id, verifiers[1:], claim, 2, last=True)
+    first = close_round(job_id, verifier, claim, 4)
+    last = close_round(job_id, verifier, claim, 2, last=True)
     job = market.get_job(job_id)
     assert job.has_ended
     assert job.recorded_steps == 6
@@ -57,13 +57,13 @@ def test_a_job_pays_everybody_and_refunds_the_rest(localnet: LocalNet, decimals:
     net.advance_time(net.reader.deployment.slashable_period)
     savings = new_key().address
     worker.cold_chain.vault.set_recipient(savings)
-    for party in (submitter, worker, *verifiers):
+    for party in (submitter, worker, verifier):
         party.chain.vault.withdraw(party.account)
 
-    fee = 156 * unit // 10_000
+    fee = 132 * unit // 10_000
     assert token.balance_of(savings) == 3 * unit + 6 * unit // 10
-    assert {token.balance_of(verifier.account) for verifier in verifiers} == {WALLET * unit + 6 * unit // 100}
-    assert token.balance_of(submitter.account) == WALLET * unit - 78 * unit // 100 - fee
+    assert token.balance_of(verifier.account) == WALLET * unit + 6 * unit // 100
+    assert token.balance_of(submitter.account) == WALLET * unit - 66 * unit // 100 - fee
     assert token.balance_of(vault.address) == vault.get_account(net.reader.deployment.coordinator).balance == fee
     assert market.list_jobs() == []
 
@@ -72,7 +72,7 @@ def test_a_slash_is_listed_after_its_slot_has_a_new_worker(localnet: LocalNet) -
     net = localnet.deploy(countersignatures=2)
     worker, successor = net.party(stake=2 * UNIT), net.party(stake=2 * UNIT)
     reporter, *others = (net.verifier() for _ in range(3))
-    job_id = post_job(net, successor, [reporter])
+    job_id = post_job(net, successor, reporter)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     report = make_report(job_id, reporter, claim)
     case_id = slash(report, reporter, sorted(others, key=lambda party: party.account.lower(), reverse=True))
@@ -95,7 +95,7 @@ def test_a_slash_is_listed_after_its_slot_has_a_new_worker(localnet: LocalNet) -
 def test_a_worker_leaves_and_the_submitter_closes(localnet: LocalNet) -> None:
     net = localnet.deploy(min_hold_period=600)
     party = net.party(stake=2 * UNIT)
-    job_id = post_job(net, party, [party])
+    job_id = post_job(net, party, party)
     claim = party.chain.market.claim_slot(job_id, 0, party.account)
     with pytest.raises(TransactionRejectedError) as caught:
         party.chain.market.leave_slot(job_id, claim)
@@ -113,21 +113,28 @@ def test_a_worker_leaves_and_the_submitter_closes(localnet: LocalNet) -> None:
 
 
 def test_digests_equal_those_of_the_contracts(localnet: LocalNet) -> None:
-    chain = localnet.deploy().reader
-    ids = {"job": "01" * 32, "parent": "02" * 32, "checkpoint": "03" * 32}
-    empty = RoundRecord(**ids, work=(), roster=(), cursors=(), dropped=(), last=False)
+    net = localnet.deploy()
+    chain, party = net.reader, net.party(stake=4 * UNIT)
+    job_id = post_job(net, party, party, replicas=2, accept=False)
+    ids = {"job": job_id, "checkpoint": "03" * 32}
+    empty = RoundRecord(**ids, parent=job_id, work=(), roster=(), cursors=(), dropped=(), last=False)
+    party.chain.market.close_round(empty)
+    assert chain.market.get_job(job_id).newest_record == empty.digest()
+
+    leases = [party.chain.market.claim_slot(job_id, slot, party.account) for slot in range(2)]
     full = RoundRecord(
         **ids,
-        work=tuple(Work(slot=slot, lease=2**32 - 1, steps=7, newest_update="04" * 32) for slot in (0, 65_535)),
-        roster=(LeaseId(3, 4), GAP),
+        parent=empty.digest(),
+        work=tuple(Work(**vars(lease), steps=2 + lease.slot, newest_update="04" * 32) for lease in leases),
+        roster=(LeaseId(65_535, 2**32 - 1), GAP),
         cursors=(5, 2**32 - 1),
-        dropped=(LeaseId(8, 9),),
+        dropped=(leases[1],),
         faulty=(LeaseId(10, 11),),
         last=True,
     )
-    for record in (empty, full):
-        on_chain = chain.reader.call(chain.market.functions.recordDigest(record.to_struct()))
-        assert chain.domain.record_digest(record) == on_chain.hex()
+    party.chain.market.close_round(full)
+    assert chain.market.get_job(job_id).newest_record == full.digest()
+
     addresses = {"key": new_key().address, "reporter": new_key().address}
     report = Report(job="01" * 32, accused=LeaseId(2, 3), violation="04" * 32, evidence="05" * 32, **addresses)
     on_chain = chain.reader.call(chain.court.functions.reportDigest(report.to_struct()))

@@ -14,14 +14,14 @@ pytestmark = pytest.mark.chain
 
 def test_pay_that_a_reorganization_undoes_is_no_longer_counted(localnet: LocalNet) -> None:
     net, spec = localnet.deploy(), make_spec(steps=10)
-    verifiers, worker = [net.party()], net.party(stake=3 * UNIT)
-    job_id = post_job(net, net.party(), verifiers)
+    verifier, worker = net.party(), net.party(stake=3 * UNIT)
+    job_id = post_job(net, net.party(), verifier)
     lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
     snapshot = poll_job(net.reader, job_id, spec, previous=None)
 
-    close_round(job_id, verifiers, lease, 2)
+    close_round(job_id, verifier, lease, 2)
     fork = localnet.chain.rpc("evm_snapshot")
-    close_round(job_id, verifiers, lease, 3)
+    close_round(job_id, verifier, lease, 3)
     snapshot = poll_job(net.reader, job_id, spec, previous=snapshot)
     assert snapshot.paid_steps[lease] == 5
 
@@ -29,14 +29,3 @@ def test_pay_that_a_reorganization_undoes_is_no_longer_counted(localnet: LocalNe
     for _ in range(3):
         localnet.chain.rpc("evm_mine")
     assert poll_job(net.reader, job_id, spec, previous=snapshot).paid_steps[lease] == 2
-
-
-def test_a_removed_verifier_loses_its_keys_at_once(localnet: LocalNet) -> None:
-    net, spec = localnet.deploy(), make_spec(steps=10)
-    removed, *others = (net.verifier() for _ in range(3))
-    job_id = post_job(net, removed, [removed, *others])
-    snapshot = poll_job(net.reader, job_id, spec, previous=None)
-    assert snapshot.is_verifier(removed.key.address)
-    net.remove(removed)
-    snapshot = poll_job(net.reader, job_id, spec, previous=snapshot)
-    assert [snapshot.is_verifier(party.key.address) for party in (removed, *others)] == [False, True, True]

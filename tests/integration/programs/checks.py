@@ -36,26 +36,22 @@ def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord], 
     """The last checkpoint has the bits of honest training, and each step was paid once.
 
     Args:
-        granted_steps: The steps whose pay the network's owner has released. Verifiers earn nothing for them.
+        granted_steps: The steps whose pay the network's owner has released. The verifier earns nothing for them.
     """
     stages = build_stages(spec)
     recorded = market.checkpoint(records[-1], stages)
     honest = train_on_records(spec, chats(), records, stages)
     assert [state.digest() for state in recorded] == [state.digest() for state in honest]
 
-    steps, job = sum(records[-1].cursors), market.job(records[-1].job)
-    if spec.is_swarm:
-        job = market.wait_for_settlement(job.id)
+    steps, job = sum(records[-1].cursors), market.wait_for_settlement(records[-1].job)
     assert job.payroll.steps == StepTotals(released=steps * len(stages))
     steps_by_stage: Counter[int] = Counter()
     for record in records:
         for work in record.work:
             steps_by_stage[work.slot % len(stages)] += work.steps
     assert all(steps_by_stage[stage] == steps for stage in range(len(stages)))
-    num_verifiers = len(job.terms.verifiers)
-    step_pay = len(stages) * PRICE + num_verifiers * VERIFIER_PRICE
-    unearned = granted_steps * num_verifiers * VERIFIER_PRICE
-    assert job.paid == steps * step_pay + num_verifiers * job.terms.start_fee - unearned
+    verifier_pay = (steps - granted_steps) * VERIFIER_PRICE + job.terms.start_fee
+    assert job.paid == steps * len(stages) * PRICE + verifier_pay
 
 
 def assert_complete(market: Market, spec: JobSpec, records: Sequence[RoundRecord], *, granted_steps: int = 0) -> None:

@@ -33,12 +33,6 @@ def quick_market(localnet: LocalNet, tmp_path: Path) -> Iterator[Market]:
         yield running
 
 
-@pytest.fixture(autouse=True)
-def _short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A verifier waits only briefly for a peer that sleeps or lies, before it sends the record itself."""
-    monkeypatch.setattr("verifier.turns.SEND_DELAY_SECONDS", 0.5)
-
-
 @pytest.fixture
 def frequent_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
     """An idle program collects its money every 2 seconds instead of every two minutes."""

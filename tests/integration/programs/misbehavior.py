@@ -11,17 +11,15 @@ from torch import Tensor
 
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.values.gradient import MicrobatchOutput
-from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
-    Envelope,
     EvidenceIndex,
-    Message,
+    Finding,
     ReportMessage,
     StepEvidence,
     UpdateMessage,
-    open_envelope,
     sign_message,
 )
 from sentinel_market.verification.evidence import encode_evidence
@@ -62,18 +60,6 @@ def hanging_trainer(cursor: int, wake: threading.Event) -> type[StageTrainer]:
     return Hanging
 
 
-def tampering_client(market: Market, party: Party, change: Callable[[Any], Message | None]) -> CoordinatorClient:
-    """Return a client that signs what `change` makes of each message. For None it says that the message was posted."""
-
-    class Tampering(CoordinatorClient):
-        def post_message(self, job_id: str, envelope: Envelope) -> None:
-            message = change(open_envelope(envelope).message)
-            if message is not None:
-                super().post_message(job_id, sign_message(party.key, message).envelope)
-
-    return Tampering(market.coordinator.url, market.chain.domain, party.key, account=party.account)
-
-
 def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) -> str:
     """Report the first worker of slot 0, and return the id of the case."""
     accused = market.chain.market.get_lease(job_id, LeaseId(0, 1))
@@ -86,7 +72,9 @@ def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) 
         evidence=evidence,
     )
     case_id = market.chain.domain.report_digest(report)
-    message = ReportMessage(job=job_id, report=report, signature=reporter.key.sign(bytes.fromhex(case_id)).hex())
+    signature = reporter.key.sign(bytes.fromhex(case_id)).hex()
+    finding = Finding(accused=accused.id, replica=0, cursor=1, trigger=Trigger.RANDOM_AUDIT, details="", reason="")
+    message = ReportMessage(job=job_id, report=report, signature=signature, finding=finding)
     with market.connect(reporter) as client:
         client.post_message(job_id, sign_message(reporter.key, message).envelope)
     return case_id
@@ -106,13 +94,13 @@ def frame_worker(market: Market, spec: JobSpec, job_id: str, reporter: Party) ->
 
 
 def run_with_faulty_worker(
-    market: Market, spec: JobSpec, *, slot: int = 0, verifiers: int = 1, party: Party | None = None, **options: Any
+    market: Market, spec: JobSpec, *, slot: int = 0, party: Party | None = None, **options: Any
 ) -> tuple[Party, list[RoundRecord]]:
     """Run a job in which a faulty worker has a slot first, and an honest worker waits for that slot.
 
     Only the faulty worker may be dropped. Further arguments are those of `Market.start_worker`.
     """
-    job_id = market.post(spec, [market.start_verifier().party for _ in range(verifiers)])
+    job_id = market.post(spec, market.start_verifier().party)
     party = market.start_worker(party, slot=slot, **options).party
     market.wait_until(lambda: market.job(job_id).claimed)
     for number in range(spec.parallelism.stages * spec.parallelism.replicas):

@@ -19,9 +19,8 @@ from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     AuditMessage,
-    FindingMessage,
+    RoundMessage,
     RulingMessage,
-    VoteMessage,
     sign_message,
 )
 from sentinel_market.protocol.settlement import StepTotals
@@ -30,17 +29,16 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import Settings
 from sentinel_market.verification.evidence_folder import FALSE_STEP_FILE
-from testbed.market import STAKE, VERIFIER_PRICE, Market, make_spec, open_policy
+from testbed.market import STAKE, Market, make_spec, open_policy
 from testbed.models import cpu_class, load_test_model, write_model
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts, paid_steps
 from tests.integration.programs.misbehavior import (
     frame_worker,
     lying_trainer,
     run_with_faulty_worker,
-    tampering_client,
 )
 from tests.support.command_line import PASSWORD, CommandLine
-from verifier.audits.replays import find_false_claim
+from verifier.audits.replays import find_false_claims
 from verifier.service import serve
 from worker.trainer import StageTrainer
 
@@ -62,7 +60,8 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trainer = lying_trainer("gradient", torch.neg, steps=range(3, 4))
-    cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), verifiers=2, trainer=trainer)
+    market.start_verifier()  # The judge.
+    cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), trainer=trainer)
 
     job_id, folder = records[0].job, tmp_path / "evidence"
     assert_slashed(market, job_id, cheat)
@@ -103,48 +102,13 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
 
 @pytest.mark.soak
 @pytest.mark.live
-def test_one_verifier_of_three_lies(
+def test_a_verifier_that_frames_an_honest_worker_is_refused_by_the_judges(
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It accuses the honest worker, reports it, and votes to drop it, to pay it too much, and to end the job."""
-    liar = market.verifier()
-
-    def forge(message: Any) -> Any:
-        if not isinstance(message, VoteMessage):
-            return message
-        work = tuple(replace(work, steps=work.steps + 1) for work in message.record.work)
-        record = replace(message.record, work=work, dropped=(LeaseId(0, 1),), last=True)
-        signature = liar.key.sign(bytes.fromhex(market.chain.domain.record_digest(record))).hex()
-        # Its vote for the true record carries a signature that the contract would not count.
-        market.connect(liar).post_message(
-            message.job, sign_message(liar.key, message.model_copy(update={"signature": signature})).envelope
-        )
-        return message.model_copy(update={"record": record, "signature": signature})
-
-    market.start_verifier(liar, client=tampering_client(market, liar, forge))
-    spec = make_spec(model, steps=4)
-    honest = [market.start_verifier().party for _ in range(2)]
-
-    def read_funds() -> list[int]:
-        chain = market.chain
-        return [
-            chain.token.balance_of(party.account) + chain.vault.get_account(party.account).balance for party in honest
-        ]
-
-    funds_before = read_funds()
-    job_id = market.post(spec, [liar, *honest])
-    finding = FindingMessage(
-        job=job_id,
-        accused=LeaseId(0, 1),
-        run=job_id,
-        replica=0,
-        cursor=0,
-        trigger=Trigger.RULE,
-        details="",
-        reason="",
-        evidence=None,
-    )
-    market.connect(liar).post_message(job_id, sign_message(liar.key, finding).envelope)
+    liar, spec = market.start_verifier().party, make_spec(model, steps=4)
+    for _ in range(2):
+        market.start_verifier()
+    job_id = market.post(spec, liar)
     worker = market.start_worker().party
     market.wait_for_steps(job_id, 2)
     case_id = frame_worker(market, spec, job_id, liar)
@@ -153,8 +117,6 @@ def test_one_verifier_of_three_lies(
     market.wait_until(lambda: len(market.cases(job_id)[0].rulings) == 2)
 
     assert_complete(market, spec, records)
-    pay = market.job(job_id).terms.start_fee + spec.training.steps * VERIFIER_PRICE
-    market.wait_until(lambda: read_funds() == [funds + pay for funds in funds_before])  # A withdrawal may be under way.
     assert not dropped_accounts(market, records)
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
     assert not market.chain.vault.get_account(worker.account).banned
@@ -175,7 +137,8 @@ def test_a_cheat_on_a_mixture_of_experts_is_slashed(market: Market, tmp_path: Pa
     base = write_model(tmp_path, "qwen3-moe", dtype=torch.bfloat16)
     model = load_test_model(base, target_modules=("experts", "q_proj"), trainable_tokens=(32,))
     trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(3, 4))
-    cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), verifiers=3, trainer=trainer)
+    market.start_verifier()  # The judge.
+    cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), trainer=trainer)
 
     assert_slashed(market, records[0].job, cheat)
     assert paid_steps(records) == 2
@@ -190,7 +153,8 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
         market, make_spec(model, stages=3, steps=2, **settings), slot=2, trainer=trainer
     )
 
-    findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
+    rounds = [signed.message for signed in market.messages(records[0].job, RoundMessage)]
+    findings = [finding for message in rounds for finding in message.findings]
     assert {(finding.accused, finding.trigger) for finding in findings} == {(LeaseId(2, 1), Trigger.FOLLOW_UP)}
 
 
@@ -206,12 +170,14 @@ def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
     def never_finish(*_: Any, cancelled: Any) -> None:
         cancelled.wait()
 
-    spec = make_spec(model, steps=8, replicas=2, local_steps=2, eval_sequences=0)
-    # Each update is a sample of its own.
-    spec = replace(spec, verification=replace(spec.verification, samples_per_record=2))
-    monkeypatch.setattr("verifier.audits.auditor.find_false_claim", never_finish)
+    def replaces_kept(*_: Any, **__: Any) -> bool:
+        return True  # Each period keeps its newest update, and the cheat's newest update is false.
+
+    spec = make_spec(model, steps=8, replicas=2, local_steps=2, eval_sequences=0, num_audits=0)
+    monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", replaces_kept)
+    monkeypatch.setattr("verifier.audits.auditor.find_false_claims", never_finish)
     verifier = market.start_verifier()
-    job_id = market.post(spec, [verifier.party])
+    job_id = market.post(spec, verifier.party)
     cheat = market.start_worker(slot=0, trainer=Liar).party
     honest = market.start_worker(slot=1).party
     market.wait_for_end(job_id)
@@ -219,12 +185,12 @@ def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
     market.submitter.chain.market.refund_job(job_id)
     assert market.job(job_id).payroll.steps == StepTotals(held=8)
 
-    monkeypatch.setattr("verifier.audits.auditor.find_false_claim", find_false_claim)
+    monkeypatch.setattr("verifier.audits.auditor.find_false_claims", find_false_claims)
     market.start(verifier.party, lambda participant: serve(participant, open_policy()))
     market.start_verifier()  # The judge.
 
     market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
     market.wait_until(lambda: not (verifier.participant.directory / job_id).exists())
-    assert sum(bool(proof.message.signature) for proof in market.messages(job_id, AuditMessage)) == 3
+    assert sum(bool(proof.message.signature) for proof in market.messages(job_id, AuditMessage)) == 1
     assert market.chain.market.get_position(job_id, honest.account).steps == StepTotals(released=4)
-    assert market.chain.market.get_position(job_id, cheat.account).steps == StepTotals(released=2, returned=2)
+    assert market.chain.market.get_position(job_id, cheat.account).steps == StepTotals(returned=4)

@@ -74,7 +74,7 @@ def test_a_verifier_could_die_at_any_moment_while_the_history_is_deleted(
     for slot in range(replicas):
         market.start_worker(slot=slot)
     spec = make_spec(model, steps=24, replicas=replicas, rounds=RoundsSection(steps=2, checkpoint_steps=6))
-    job_id = market.post(spec, [party])
+    job_id = market.post(spec, party)
 
     records = market.wait_for_end(job_id)
 

@@ -44,14 +44,14 @@ def _hostile_code(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def assert_next_job_runs(market: Market, model: ModelSection, verifier: Any) -> None:
     spec = make_spec(model, steps=1)
-    assert_complete(market, spec, market.wait_for_end(market.post(spec, [verifier])))
+    assert_complete(market, spec, market.wait_for_end(market.post(spec, verifier)))
 
 
 @FAULTS
 def test_a_worker_leaves_the_job_and_keeps_its_deposit(quick_market: Market, model: ModelSection, seed: int) -> None:
     market = quick_market
     verifier = market.start_verifier().party
-    hostile = market.post(replace(make_spec(model), seed=seed), [verifier])
+    hostile = market.post(replace(make_spec(model), seed=seed), verifier)
     worker = market.start_worker().party
     assert not dropped_accounts(market, market.wait_for_end(hostile))
 
@@ -66,11 +66,11 @@ def test_a_setting_that_overflows_is_skipped_before_any_claim(
     section = load_test_model(write_model(tmp_path_factory.mktemp("model"), "mistral"))
     settings = json.loads(section.architecture) | {"sliding_window": 2**70}
     verifier = market.start_verifier().party
-    hostile = market.post(make_spec(replace(section, architecture=json.dumps(settings, sort_keys=True))), [verifier])
+    hostile = market.post(make_spec(replace(section, architecture=json.dumps(settings, sort_keys=True))), verifier)
     market.start_worker()
     market.wait_until(lambda: "Job 1 is skipped" in caplog.text or "Job 1 is refused" in caplog.text)
 
-    next_job = market.post(make_spec(model, stages=2), [verifier])
+    next_job = market.post(make_spec(model, stages=2), verifier)
     market.wait_until(lambda: market.job(next_job).claimed)
     assert not market.job(hostile).claimed
 
@@ -79,7 +79,7 @@ def test_a_worker_whose_device_is_broken_exits(market: Market, model: ModelSecti
     def serve(participant: Any) -> None:
         worker_service.serve(replace(participant, devices=Devices("cuda:7")), worker_options())
 
-    market.post(make_spec(model), [market.start_verifier().party])
+    market.post(make_spec(model), market.start_verifier().party)
     market.start(market.party(), serve)
     with pytest.raises(DeviceError, match="cuda:7"):
         market.wait_until(lambda: False)
@@ -94,7 +94,7 @@ def test_a_worker_with_a_damaged_base_claims_no_slot_until_it_is_added_again(
         with path.open("r+b") as file:
             file.seek(-4, os.SEEK_END)
             file.write(bytes(4))
-    job_id = market.post(make_spec(section, stages=2), [market.start_verifier().party])
+    job_id = market.post(make_spec(section, stages=2), market.start_verifier().party)
 
     first = market.start_worker()
     market.wait_until(lambda: "damaged" in caplog.text)
@@ -110,8 +110,8 @@ def test_a_worker_that_restarts_in_another_class_leaves_its_slot(
     market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     verifier, worker = market.verifier(), market.party()
-    job_id = market.post(make_spec(model), [verifier])
-    accept_job(job_id, [verifier])
+    job_id = market.post(make_spec(model), verifier)
+    accept_job(job_id, verifier)
     worker.chain.market.claim_slot(job_id, 0, worker.account)
     monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")
 

@@ -1,4 +1,4 @@
-"""Verifiers, the coordinator and the chain fail. The job ends with exact weights, and each step is paid once."""
+"""The verifier, the coordinator and the chain fail. The job ends with exact weights, and each step is paid once."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.messages import SettlementMessage, UpdateMessage
-from sentinel_market.protocol.settlement import Outcome, Sample
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.errors import FatalError
 from testbed.localnet import LocalNet, run_localnet
 from testbed.market import STAKE, Market, make_spec, run_market
@@ -31,11 +30,11 @@ def assert_no_stake_is_lost(market: Market) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("stages", [1, 2])
 def test_the_coordinator_loses_its_storage(market: Market, model: ModelSection, stages: int) -> None:
-    verifiers = [market.start_verifier().party for _ in range(2)]
+    verifier = market.start_verifier().party
     for slot in range(stages):
         market.start_worker(slot=slot)
     spec = make_spec(model, steps=10, stages=stages)
-    job_id = market.post(spec, verifiers)
+    job_id = market.post(spec, verifier)
     for steps in (2, 6):
         market.wait_for_steps(job_id, steps)
         market.coordinator.lose_storage()
@@ -55,7 +54,7 @@ def test_a_verifier_restarts_from_its_disk_when_the_coordinator_has_lost_everyth
     wake = threading.Event()
     verifier, worker = market.start_verifier(), market.start_worker(trainer=hanging_trainer(4, wake))
     spec = make_spec(model, steps=10)
-    job_id = market.post(spec, [verifier.party])
+    job_id = market.post(spec, verifier.party)
     market.wait_for_steps(job_id, 4)
     verifier.stop()
     worker.participant.stopping.set()
@@ -90,7 +89,7 @@ def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, local
         thread.start()
         spec = make_spec(model, steps=20)
         try:
-            records = market.wait_for_end(market.post(spec, [verifier]))
+            records = market.wait_for_end(market.post(spec, verifier))
         finally:
             done.set()
             thread.join()
@@ -102,20 +101,18 @@ def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, local
     assert_no_stake_is_lost(market)
 
 
-def wait_for_lost_samples(market: Market, job_id: str) -> list[Sample]:
-    """Wait until each sample is settled, or the verifier has said that it lacks the update. Return the latter."""
+def grant_unreplayable_pay(market: Market, job_id: str) -> int:
+    """Wait until the verifier has settled all that it can. Release the rest as the owner, and return those steps."""
 
-    def list_held() -> list[Sample]:
-        samples = market.chain.market.list_samples(market.job(job_id))
-        return [sample for sample in samples if sample.outcome is Outcome.PENDING]
+    def has_given_up() -> bool:
+        return any("cannot replay" in seen.status.reason for seen in market.client.get_statuses(job_id))
 
-    def is_only_lost_pay_held() -> bool:
-        messages = [signed.message for signed in market.messages(job_id, SettlementMessage)]
-        lost = {message.settlement.sample for message in messages if "lost the update" in message.reason}
-        return all(sample.number in lost for sample in list_held())
-
-    market.wait_until(is_only_lost_pay_held)
-    return list_held()
+    market.wait_until(lambda: market.job(job_id).is_settled or has_given_up())
+    held = [position for position in market.chain.market.list_job_positions(market.job(job_id)) if position.steps.held]
+    market.net.advance_time(market.chain.deployment.slashable_period)
+    for position in held:
+        market.net.owner.cold_chain.market.resolve_pay(job_id, position.worker, frozen=False, release=True)
+    return sum(position.steps.held for position in held)
 
 
 @pytest.mark.soak
@@ -125,11 +122,11 @@ def test_the_chain_undoes_records(
     model: ModelSection, tmp_path: Path, replicas: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reorganization is deeper than the confirmations, so the programs have believed those records."""
-    # In the worst case, each sample draws its newest update, which may be in an undone record.
-    monkeypatch.setattr("verifier.audits.reservoir.Reservoir._replaces", lambda _, new, kept: new.round > kept.round)
+    # In the worst case, each pay period keeps its newest update, which may be in an undone record.
+    monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
     with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path) as market:
         spec = make_spec(model, steps=30, replicas=replicas)
-        job_id = market.post(spec, [market.start_verifier().party])
+        job_id = market.post(spec, market.start_verifier().party)
         for slot in range(replicas):
             market.start_worker(slot=slot)
         market.wait_until(lambda: len(market.job(job_id).holders) == replicas and market.job(job_id).recorded_steps)
@@ -137,32 +134,25 @@ def test_the_chain_undoes_records(
         market.wait_for_steps(job_id, steps + 4)
 
         height = market.chain.block_number()
-        num_rounds = market.job(job_id).rounds + 1  # A record may be on its way.
         localnet.chain.rpc("evm_revert", snapshot)
         # `hardhat_mine` would make blocks without a state, in which a program finds no contracts.
         while int(localnet.chain.rpc("eth_blockNumber"), 16) < height + 5:
             localnet.chain.rpc("evm_mine")
         records = market.wait_for_end(job_id)
 
-        # The verifier has deleted the updates of the undone records, so their samples wait for the owner.
-        lost = wait_for_lost_samples(market, job_id)
-        for sample in lost:
-            assert sample.first_round <= num_rounds
-            market.net.advance_time(market.chain.deployment.slashable_period)
-            market.net.owner.cold_chain.market.resolve_sample(job_id, sample.number, release=True)
-        assert_complete(market, spec, records, granted_steps=sum(sample.steps for sample in lost))
+        assert_complete(market, spec, records, granted_steps=grant_unreplayable_pay(market, job_id))
         assert not dropped_accounts(market, records)
         assert_no_stake_is_lost(market)
         assert len(market.messages(job_id, UpdateMessage)) >= 30
 
 
 @pytest.mark.usefixtures("frequent_maintenance")
-def test_when_the_only_verifier_is_removed_the_job_ends_and_budget_and_deposit_return(
+def test_when_the_verifier_is_removed_the_job_ends_and_budget_and_deposit_return(
     market: Market, model: ModelSection
 ) -> None:
     submitter, verifier, worker = market.submitter, market.start_verifier(), market.start_worker()
     wallet = market.chain.token.balance_of(submitter.account)
-    job_id = market.post(make_spec(model, stages=2), [verifier.party])
+    job_id = market.post(make_spec(model, stages=2), verifier.party)
     market.wait_until((worker.participant.directory / job_id).exists)
 
     market.net.remove(verifier.party)
@@ -171,7 +161,7 @@ def test_when_the_only_verifier_is_removed_the_job_ends_and_budget_and_deposit_r
     assert isinstance(verifier.error, FatalError)
     market.programs.remove(verifier)
     assert market.job(job_id).has_ended
-    assert market.job(job_id).lacks_verifiers
+    assert market.job(job_id).lacks_verifier
     assert market.chain.vault.get_account(worker.party.account).free_stake == 5 * STAKE
     submitter.chain.market.refund_job(job_id)
     submitter.chain.vault.withdraw(submitter.account)

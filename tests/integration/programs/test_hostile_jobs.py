@@ -21,23 +21,23 @@ pytestmark = pytest.mark.chain
 
 def test_a_record_that_names_nobody_does_not_hold_the_worker(market: Market, model: ModelSection) -> None:
     attacker = market.verifier()
-    job_id = market.post(make_spec(model), [attacker])
-    accept_job(job_id, [attacker])
+    job_id = market.post(make_spec(model), attacker)
+    accept_job(job_id, attacker)
     with Presence(market.start(attacker, lambda _: None).participant, job_id, "verifier") as presence:
         presence.set("working")
         market.start_worker()
         market.wait_until(lambda: market.job(job_id).claimed)
-        close_round(job_id, [attacker], LeaseId(0, 99), 0, work=())
+        close_round(job_id, attacker, LeaseId(0, 99), 0, work=())
 
         market.wait_until(lambda: not market.job(job_id).holders)
-    next_job = market.post(make_spec(model, stages=2), [market.start_verifier().party])
+    next_job = market.post(make_spec(model, stages=2), market.start_verifier().party)
     market.wait_until(lambda: market.job(next_job).claimed)
 
 
 def test_a_submitter_cannot_verify_its_own_job(market: Market, model: ModelSection) -> None:
-    terms = market.job(market.post(make_spec(model), [market.verifier()])).terms
+    terms = market.job(market.post(make_spec(model), market.verifier())).terms
     with pytest.raises(TransactionRejectedError) as rejection:
-        market.submitter.cold_chain.market.post_job(replace(terms, verifiers=(market.submitter.account,)), bytes(32))
+        market.submitter.cold_chain.market.post_job(replace(terms, verifier=market.submitter.account), bytes(32))
     assert rejection.value.name == "NotAdmitted"
 
 
@@ -54,9 +54,9 @@ def test_idle_jobs_do_not_fill_a_verifier_and_a_silent_claim_costs_its_deposit(
     monkeypatch.setattr("verifier.jobs.table.inspect_job", inspect_as_large)
     market, spec = quick_market, make_spec(model, steps=2)
     verifier, attacker = market.start_verifier().party, market.party()
-    market.post(replace(spec, data=replace(spec.data, digest="0" * 64)), [verifier])
-    market.post(replace(spec, start=StartSection(checkpoint="0" * 64)), [verifier])
-    idle = [market.post(make_spec(model, stages=2), [verifier], allowed_workers=(attacker.account,)) for _ in range(2)]
+    market.post(replace(spec, data=replace(spec.data, digest="0" * 64)), verifier)
+    market.post(replace(spec, start=StartSection(checkpoint="0" * 64)), verifier)
+    idle = [market.post(make_spec(model, stages=2), verifier, allowed_workers=(attacker.account,)) for _ in range(2)]
     for job_id in idle:
         market.wait_for_acceptance(job_id)
         attacker.chain.market.claim_slot(job_id, 0, attacker.account)
@@ -64,7 +64,7 @@ def test_idle_jobs_do_not_fill_a_verifier_and_a_silent_claim_costs_its_deposit(
     market.wait_until(lambda: market.job(idle[0]).rounds > 1)
     market.start_worker()
 
-    records = market.wait_for_end(market.post(spec, [verifier]))
+    records = market.wait_for_end(market.post(spec, verifier))
 
     assert_complete(market, spec, records)
     assert market.chain.vault.get_account(attacker.account).stake == 5 * STAKE - market.job(idle[0]).terms.deposit

@@ -13,9 +13,10 @@ import pytest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import MAX_IDLE_SECONDS, LeaseId, Report, RoundRecord
-from sentinel_market.protocol.messages import CASES_TOPIC, VERDICTS_TOPIC, ReportMessage, sign_message
-from sentinel_market.protocol.settlement import MAX_SAMPLE_SECONDS, Outcome, StepTotals
+from sentinel_market.protocol.messages import CASES_TOPIC, ROUNDS_TOPIC, Finding, ReportMessage, sign_message
+from sentinel_market.protocol.settlement import Outcome, Settlement, StepTotals
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from testbed.in_memory import JOB, MIN_HOLD_SECONDS
@@ -43,20 +44,21 @@ SECOND = LeaseId(1, 1)
 
 @pytest.fixture(params=["real", "in memory"])
 def posted(request: pytest.FixtureRequest, model: ModelSection, tmp_path: Path) -> Iterator[SimpleNamespace]:
-    """A job of two verifiers, and a worker. Each is a `Participant`."""
+    """A job with its verifier, a judge and a worker. Each is a `Participant`."""
     if request.param == "in memory":
-        job = ScriptedJob(model, tmp_path, num_verifiers=2)
+        job = ScriptedJob(model, tmp_path)
         controls = {"close": job.chain.close_job, "wait": job.clock.advance, "lose_storage": job.storage.lose}
         worker = job.add_participant()
         job.chain.add_stake(job.chain.terms.stake, account=worker.account)  # It outlasts some burnt deposits.
-        yield SimpleNamespace(id=JOB, verifiers=job.parties, worker=worker, **controls)
+        yield SimpleNamespace(id=JOB, verifier=job.party, judge=job.add_judge(), worker=worker, **controls)
         return
     with run_market(request.getfixturevalue("localnet"), tmp_path, min_hold_period=MIN_HOLD_SECONDS) as market:
-        parties = sorted((market.verifier() for _ in range(2)), key=lambda party: party.account.lower())
-        *verifiers, worker = (market.start(party, lambda _: None).participant for party in (*parties, market.party()))
+        parties = market.verifier(), market.verifier(), market.party()
+        verifier, judge, worker = (market.start(party, lambda _: None).participant for party in parties)
         yield SimpleNamespace(
-            id=market.post(make_spec(model), parties, deadline=market.chain.head_time() + 3 * MAX_IDLE_SECONDS),
-            verifiers=verifiers,
+            id=market.post(make_spec(model), parties[0], deadline=market.chain.head_time() + 3 * MAX_IDLE_SECONDS),
+            verifier=verifier,
+            judge=judge,
             worker=worker,
             close=market.submitter.chain.market.close_job,
             wait=market.net.advance_time,
@@ -72,23 +74,20 @@ def twins(localnet: LocalNet) -> Iterator[TwinChains]:
         both.compare_all()
 
 
-def send(posted: SimpleNamespace, record: RoundRecord, *, num_signers: int = 2) -> str | None:
-    chain = posted.worker.chain
-    signatures = [party.key.sign(bytes.fromhex(chain.domain.record_digest(record))) for party in posted.verifiers]
-    return find_error(chain.market.close_round, record, signatures[:num_signers] + [b""] * (2 - num_signers))
+def send(posted: SimpleNamespace, record: RoundRecord) -> str | None:
+    return find_error(posted.verifier.chain.market.close_round, record)
 
 
 def sign_report(posted: SimpleNamespace, evidence: str) -> tuple[Report, list[bytes]]:
-    parties = {"key": posted.worker.key.address, "reporter": posted.verifiers[0].account}
+    parties = {"key": posted.worker.key.address, "reporter": posted.verifier.account}
     report = Report(job=posted.id, accused=FIRST, violation=JOB, evidence=evidence, **parties)
     case = bytes.fromhex(posted.worker.chain.domain.report_digest(report))
-    return report, [party.key.sign(case) for party in posted.verifiers]
+    return report, [party.key.sign(case) for party in (posted.verifier, posted.judge)]
 
 
 def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
     chain, job_id = posted.worker.chain, posted.id
     market, acceptance = chain.market, make_acceptance(chain.market.get_job(job_id))
-    assert send(posted, acceptance, num_signers=1) == "TooFewSignatures"
     assert [send(posted, acceptance) for _ in range(2)] == [None, "WrongParent"]
 
     assert market.claim_slot(job_id, 0, posted.worker.account) == FIRST
@@ -113,7 +112,7 @@ def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
 
     report, (signature, countersignature) = sign_report(posted, JOB)
     assert find_error(chain.court.slash, report, signature, {}) is not None
-    arguments = report, signature, {posted.verifiers[1].account: countersignature}
+    arguments = report, signature, {posted.judge.account: countersignature}
     assert [find_error(chain.court.slash, *arguments) for _ in range(2)] == [None, "AlreadySlashed"]
     assert [slash.report for slash in chain.court.list_slashes(market.get_job(job_id))] == [report]
 
@@ -161,44 +160,57 @@ def start_swarm(twins: TwinChains, workers: list[str], **terms: Any) -> str:
     return job_id
 
 
-def test_pay_is_held_until_its_sample_is_settled_also_after_a_refund(twins: TwinChains) -> None:
+def test_pay_is_held_until_it_is_settled_also_after_a_refund(twins: TwinChains) -> None:
     honest, other = workers = twins.add_workers(2)
     job_id, books = start_swarm(twins, workers), twins.memory.books
-    twins.record(job_id, {FIRST: 5, SECOND: 4})
-    assert twins.settle(job_id, twins.list_samples(job_id)[0], Outcome.PASSED) == "SampleIsOpen"
-
-    # A tenth of the steps makes both samples ripe, but a record closes only one.
-    earlier = {chain: chain.market.get_job(job_id) for chain in (twins.real, twins.memory)}
-    twins.record(job_id, {FIRST: 1})
-    first, second = twins.list_samples(job_id)
-    assert (first.steps, first.last_round, second.is_closed) == (6, 3, False)
-    assert [chain.market.list_samples(job)[0].steps for chain, job in earlier.items()] == [5, 5]
+    twins.record(job_id, {FIRST: 11, SECOND: 5})
     assert books.balances[honest] == 0
-    assert twins.settle(job_id, first, Outcome.PASSED, signers=1) == "TooFewSignatures"
-    assert twins.settle(job_id, replace(first, worker=other), Outcome.PASSED) == "WrongSettlement"
-    assert [twins.settle(job_id, first, Outcome.PASSED) for _ in range(2)] == [None, "AlreadySettled"]
-    assert books.balances[honest] == 6 * PRICE
 
-    twins.record(job_id, {FIRST: 2, SECOND: 1})
-    twins.wait(MAX_SAMPLE_SECONDS)
-    twins.record(job_id, {SECOND: 3})
-    assert [sample.last_round for sample in twins.list_samples(job_id)] == [3, 4, 5, 0]
+    twins.wait(100)
+    passed = Settlement(number=7, worker=honest, steps=6, outcome=Outcome.PASSED)
+    assert twins.settle(job_id, passed, passed) == "AlreadySettled"
+    assert [twins.settle(job_id, passed) for _ in range(2)] == [None, "AlreadySettled"]
+    assert books.balances[honest] == 6 * PRICE
+    positions = twins.real.market.list_job_positions(job := twins.compare_job(job_id))
+    assert [(job.time - position.held_since, position.passes) for position in positions] == [(0, 1), (100, 0)]
+
     twins.close(job_id)
     twins.wait(GRACE_SECONDS)
     assert twins.refund(job_id) is None
     assert twins.unbond(honest, 1) == "NotEnoughFreeStake"
-    outcomes = Outcome.FAILED, Outcome.PASSED, Outcome.SPOILED
-    for sample, outcome in zip(twins.list_samples(job_id)[1:], outcomes, strict=True):
-        assert twins.settle(job_id, sample, outcome) is None
-    assert twins.compare_job(job_id).payroll.steps == StepTotals(released=8, frozen=5, burnt=3)
+    failed = Settlement(number=3, worker=other, steps=99, outcome=Outcome.FAILED, first_merged_round=2)
+    spoiled = Settlement(number=2, worker=honest, steps=3, outcome=Outcome.SPOILED, first_merged_round=1)
+    assert twins.settle(job_id, failed, spoiled, replace(passed, number=1)) is None
+    payroll = twins.compare_job(job_id).payroll
+    assert payroll.steps == StepTotals(released=8, frozen=5, burnt=3)
+    assert (payroll.highest_settlement, payroll.false_updates, payroll.first_suspect_round) == (7, 1, 2)
     assert [twins.unbond(worker, STAKE) for worker in workers] == [None, "NotEnoughFreeStake"]
 
     twins.wait(SLASHABLE_SECONDS - 1)
-    assert twins.resolve(job_id, 2, release=False) == "TooEarlyToResolve"
+    assert twins.resolve(job_id, other, frozen=True, release=False) == "TooEarlyToResolve"
     twins.wait(1)
-    assert twins.resolve(job_id, 2, release=False) is None
+    assert twins.resolve(job_id, other, frozen=False, release=False) == "NothingToResolve"
+    assert twins.resolve(job_id, other, frozen=True, release=False) is None
     assert [twins.refund(job_id) for _ in range(2)] == [None, "AlreadyRefunded"]
     assert (books.net_gain(honest), books.net_gain(other), books.burnt, books.escrow) == (8 * PRICE, 0, 3 * PRICE, 0)
+
+
+def test_only_the_jobs_verifier_records_and_settles_and_only_while_it_is_admitted(twins: TwinChains) -> None:
+    (worker,) = twins.add_workers(1)
+    job_id = start_swarm(twins, [worker], replicas=1)
+    passed = Settlement(number=1, worker=worker, steps=1, outcome=Outcome.PASSED)
+    for stranger in (twins.judge.chain, twins.submitter.chain, twins.workers[worker].chain):
+        assert twins.record(job_id, {FIRST: 3}, sender=stranger) == "NotAuthorized"
+        assert twins.settle(job_id, passed, sender=stranger) == "NotAuthorized"
+    assert twins.record(job_id, {FIRST: 3}, sender=twins.verifier.cold_chain) is None
+    assert twins.slash(job_id, FIRST, judge=twins.verifier) == "DuplicateSigner"
+
+    twins.remove(twins.verifier)
+    assert [twins.record(job_id, {FIRST: 1}), twins.settle(job_id, passed)] == ["NotAdmitted"] * 2
+    twins.wait(SLASHABLE_SECONDS)
+    assert twins.resolve(job_id, worker, sender=twins.verifier.chain, frozen=False, release=True) == "NotOwner"
+    assert twins.resolve(job_id, worker, frozen=False, release=True) is None
+    assert twins.memory.books.balances[worker] == 3 * PRICE
 
 
 def test_one_stake_stands_behind_all_leases_and_a_slash_takes_its_full_amount(twins: TwinChains) -> None:
@@ -220,26 +232,26 @@ def test_one_stake_stands_behind_all_leases_and_a_slash_takes_its_full_amount(tw
     assert twins.compare_job(job_id).payroll.steps == StepTotals(returned=6)
 
 
-def test_a_record_closes_the_samples_beyond_three_for_each_slot(
+def test_a_job_lists_each_account_once_in_the_order_of_the_first_claims(
     twins: TwinChains, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.network.chain.market.PAGE_SIZE", 3)
-    workers = twins.add_workers(7)
+    monkeypatch.setattr("sentinel_market.network.chain.reader.PAGE_SIZE", 2)
+    workers = twins.add_workers(3)[::-1]
     job_id = start_swarm(twins, [])
-    for number, worker in enumerate(workers, 1):
-        twins.claim(job_id, 0, worker)
+    for number, worker in enumerate([*workers, workers[0]], 1):
+        assert twins.claim(job_id, 0, worker) is None
         twins.record(job_id, {LeaseId(0, number): 1}, dropped=(LeaseId(0, number),))
 
-    job, samples = twins.compare_job(job_id), twins.list_samples(job_id)
-    assert [(sample.is_closed, sample.is_excess) for sample in samples] == [(True, True)] + [(False, False)] * 6
-    assert twins.real.market.list_samples(job, 3) == samples[2:]
+    positions = twins.real.market.list_job_positions(twins.compare_job(job_id))
+    assert [position.worker for position in positions] == workers
+    assert [position.steps.held for position in positions] == [2, 1, 1]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
 def test_random_moves_have_the_same_outcome_and_all_money_leaves_the_escrow(twins: TwinChains, seed: int) -> None:
     twins.add_workers(2, 2 * STAKE + DEPOSIT)
     twins.add_workers(3, 4 * STAKE)
-    pipelines = start_swarm(twins, [], stages=2, samples_per_record=1 + seed % 3)
+    pipelines = start_swarm(twins, [], stages=2)
     other = start_swarm(twins, [], replicas=1 + seed % 2, stages=2 - seed % 2)
     player = RandomPlayer(twins, seed)
 
@@ -254,20 +266,23 @@ def test_random_moves_have_the_same_outcome_and_all_money_leaves_the_escrow(twin
     for job_id in (pipelines, other):
         twins.close(job_id)
         twins.wait(GRACE_SECONDS + SLASHABLE_SECONDS)
-        for sample in twins.list_samples(job_id):
-            twins.resolve(job_id, sample.number, release=sample.number % 2 == 0)
+        for number, worker in enumerate(twins.workers):
+            twins.resolve(job_id, worker, frozen=False, release=number % 2 == 0)
+            twins.resolve(job_id, worker, frozen=True, release=number % 2 == 1)
         twins.refund(job_id)
     assert twins.memory.books.escrow == 0
     assert twins.outcomes["settle", None] > 0
 
 
 def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
-    verifier, job_id = posted.verifiers[0], posted.id
+    verifier, job_id = posted.verifier, posted.id
     client, digest = verifier.coordinator, digest_blob(b"blob")
     send(posted, make_acceptance(verifier.chain.market.get_job(job_id)))
     posted.worker.chain.market.claim_slot(job_id, 0, posted.worker.account)
     report, (signature, _) = sign_report(posted, digest)
-    signed = sign_message(verifier.key, ReportMessage(job=job_id, report=report, signature=signature.hex()))
+    finding = Finding(accused=FIRST, replica=0, cursor=0, trigger=Trigger.RANDOM_AUDIT, details="", reason="")
+    message = ReportMessage(job=job_id, report=report, signature=signature.hex(), finding=finding)
+    signed = sign_message(verifier.key, message)
 
     assert not client.has_blob(job_id, digest)
     assert client.get_blob(job_id, digest, max_bytes=4) is None
@@ -284,7 +299,7 @@ def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     assert page.messages == [signed]
     assert client.get_reported_jobs() == (job_id,)
     assert not client.read_feed(job_id, after=page.position).messages
-    assert not client.read_feed(job_id, topic=VERDICTS_TOPIC).messages
+    assert not client.read_feed(job_id, topic=ROUNDS_TOPIC).messages
 
     for state in ("checking", "working"):
         send_status(verifier, job_id, "verifier", state)

@@ -88,7 +88,7 @@ def test_three_workers_finish_jobs_of_all_depths(market: Market, model: ModelSec
 
     job_ids = []
     for stages in generator.sample([1, 1, 2, 2, 3, 3], 6):
-        job_ids.append(market.post(make_spec(model, steps=2, stages=stages), [verifier]))
+        job_ids.append(market.post(make_spec(model, steps=2, stages=stages), verifier))
         time.sleep(generator.uniform(0, 2))
 
     assert_all_finish(market, job_ids, timeout=800)
@@ -100,7 +100,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     market: Market, model: ModelSection, tmp_path: Path
 ) -> None:
     verifiers = [market.start_verifier(policy=listed_policy()).party for _ in range(2)]
-    job_ids = [market.post(make_spec(model, steps=1), [verifiers[index % 2]]) for index in range(20)]
+    job_ids = [market.post(make_spec(model, steps=1), verifiers[index % 2]) for index in range(20)]
     for job_id in job_ids:
         market.wait_for_acceptance(job_id)
     for _ in range(2):
@@ -117,7 +117,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
         posted = client.post(client.quote(tiny_model(), chat_rows(40), Options(steps=1)))
         job = posted.history().job
 
-    assert job.terms.verifiers == (newcomer.account,)
+    assert job.terms.verifier == newcomer.account
     assert_all_finish(market, [*job_ids, job.id], timeout=1000)
 
 
@@ -126,7 +126,7 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     impatient_market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture
 ) -> None:
     market, spec, wake = impatient_market, make_spec(model, steps=3), threading.Event()
-    job_id = market.post(spec, [market.start_verifier().party])
+    job_id = market.post(spec, market.start_verifier().party)
     party = market.net.party(stake=STAKE)
     folder = start_sleeper(market, party, cursor=1, wake=wake).participant.directory / job_id
     try:
@@ -160,7 +160,7 @@ def test_a_worker_whose_device_fails_withdraws_its_listing_and_exits(
     worker = market.start_worker(trainer=Broken, policy=listed_policy())
     market.wait_until(market.client.get_listings)
 
-    job_id = market.post(make_spec(model), [market.start_verifier().party])
+    job_id = market.post(make_spec(model), market.start_verifier().party)
 
     worker.thread.join(200)
     assert isinstance(worker.error, DeviceError)

@@ -31,8 +31,8 @@ def test_a_job_that_closes_after_the_claims_frees_the_stake_at_once(market: Mark
     verifier, worker = market.start_verifier(), market.start_worker().party
     spec, stake = make_spec(model, stages=2), 5 * STAKE
     with pytest.raises(TransactionRejectedError, match="stake"):
-        market.post(spec, [verifier.party], stake=stake)
-    job_id = market.post(spec, [verifier.party], stake=stake, price=UNIT)
+        market.post(spec, verifier.party, stake=stake)
+    job_id = market.post(spec, verifier.party, stake=stake, price=UNIT)
     market.wait_until(lambda: market.chain.vault.get_account(worker.account).free_stake == 0)
     verifier.stop()
 
@@ -70,7 +70,7 @@ def gas_cost(market: Market, party: Party, *, after_block: int) -> int:
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": [parameter]}
         return httpx.post(market.net.network.rpc[0], json=request, timeout=60, trust_env=False).json()["result"]
 
-    events = rpc("eth_getLogs", {"address": market.chain.domain.market, "fromBlock": hex(after_block + 1)})
+    events = rpc("eth_getLogs", {"address": market.net.network.contracts["Market"], "fromBlock": hex(after_block + 1)})
     receipts = [rpc("eth_getTransactionReceipt", sent) for sent in {event["transactionHash"] for event in events}]
     gas = sum(int(receipt["gasUsed"], 16) for receipt in receipts if receipt["from"] == party.key.address.lower())
     return gas * GAS_PRICE // 10**6
@@ -90,7 +90,7 @@ def test_stalling_costs_the_attacker_at_least_a_tenth_of_the_loss(
     with run_market(localnet, tmp_path, contact_seconds=10) as market:
         verifier, attacker = market.start_verifier().party, market.party()
         spec = make_spec(model, rounds=RoundsSection(steps=2, step_seconds=8, timeout_seconds=1))
-        job_id = market.post(spec, [verifier])
+        job_id = market.post(spec, verifier)
         market.wait_for_acceptance(job_id)
         start = market.job(job_id).block
 
@@ -113,8 +113,8 @@ def test_a_private_model_serves_only_the_submitters_that_its_owner_names(market:
     worker = market.start_worker(policy=policy).party
     spec = make_spec(load_test_model(model.name, method="full"), stages=2)
 
-    at_verifier = market.post(spec, [verifier])
-    at_worker = market.post(spec, [market.start_verifier().party])
+    at_verifier = market.post(spec, verifier)
+    at_worker = market.post(spec, market.start_verifier().party)
 
     for job_id in (at_verifier, at_worker):
         market.wait_until(lambda: f"--private-for {thief.account}" in read_wait(market, job_id))  # noqa: B023
@@ -124,9 +124,9 @@ def test_a_private_model_serves_only_the_submitters_that_its_owner_names(market:
     with market.connect(friend) as client, pytest.MonkeyPatch.context() as patch:
         patch.setattr(market, "submitter", friend)
         patch.setattr(market, "client", client)
-        open_to_all = market.post(spec, [verifier])  # The thief could claim its slot.
+        open_to_all = market.post(spec, verifier)  # The thief could claim its slot.
         market.wait_until(lambda: "--allow-workers" in read_wait(market, open_to_all))
-        job_id = market.post(spec, [verifier], allowed_workers=(worker.account,))
+        job_id = market.post(spec, verifier, allowed_workers=(worker.account,))
         market.wait_until(lambda: market.job(job_id).claimed)
     assert not market.job(at_verifier).is_accepted
     assert [record.checkpoint for record in market.records(at_worker)] == [NO_CHECKPOINT]

@@ -77,7 +77,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
 
         monkeypatch.setattr(client, "put_blob", hold_upload)
         spec = make_spec(model, steps=200, eval_sequences=0, rounds=RoundsSection(steps=4))
-        job_id = market.post(spec, [market.start_verifier().party])
+        job_id = market.post(spec, market.start_verifier().party)
         worker = start_worker()
         market.wait_until(is_uploading.is_set)
         (listing,) = market.wait_until(lambda: [entry for entry in market.client.get_listings() if entry.is_busy])
@@ -123,7 +123,7 @@ def test_a_paused_verifier_refuses_new_jobs(market: Market, model: ModelSection,
     party, switch = market.verifier(), PauseSwitch(tmp_path / "paused")
     switch.pause()
     market.start(party, lambda own: verifier_service.serve(replace(own, pause_switch=switch), open_policy()))
-    job_id = market.post(make_spec(model), [party])
+    job_id = market.post(make_spec(model), party)
 
     market.wait_until(lambda: any(seen.status.state == "refused" for seen in market.client.get_statuses(job_id)))
     market.wait_until(lambda: switch.is_idle)
@@ -161,7 +161,7 @@ def test_an_idle_program_pauses_while_the_chain_is_away(
 def test_each_byte_of_a_blob_passes_the_limit(
     market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job_id, blob = market.post(make_spec(model), [market.verifier()]), bytes(300_000)
+    job_id, blob = market.post(make_spec(model), market.verifier()), bytes(300_000)
     counted: dict[Throttle, list[int]] = {}
     monkeypatch.setattr(Throttle, "wait", lambda throttle, size: counted.setdefault(throttle, []).append(size))
     market.client.limit_bandwidth(10**6)

@@ -76,14 +76,14 @@ def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(
 ) -> None:
     """With one step in a round, the gas of a record is more than a price that suffices for long rounds."""
     with run_market(localnet, tmp_path, gas_price=3 * UNIT // 100) as market:
-        verifiers = [market.start_verifier(policy=make_policy(UNIT // 100)).party]
+        verifier = market.start_verifier(policy=make_policy(UNIT // 100)).party
         spec = make_spec(model, steps=1000, rounds=RoundsSection(steps=20))
         understated = replace(spec, data=replace(spec.data, mean_length=1))
         wallet = market.chain.token.balance_of(market.submitter.account)
         refused = {
-            "price of a step": market.post(replace(spec, rounds=RoundsSection(steps=1)), verifiers, start_fee=UNIT),
-            "start fee": market.post(spec, verifiers, start_fee=1),
-            "it states 1": market.post(understated, verifiers, start_fee=UNIT),
+            "price of a step": market.post(replace(spec, rounds=RoundsSection(steps=1)), verifier, start_fee=UNIT),
+            "start fee": market.post(spec, verifier, start_fee=1),
+            "it states 1": market.post(understated, verifier, start_fee=UNIT),
         }
 
         def read_refusals(job_id: str) -> list[str]:
@@ -97,14 +97,14 @@ def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(
         market.submitter.chain.vault.withdraw(market.submitter.account)
         assert market.chain.token.balance_of(market.submitter.account) == wallet
 
-        market.wait_for_acceptance(market.post(spec, verifiers, start_fee=UNIT))
+        market.wait_for_acceptance(market.post(spec, verifier, start_fee=UNIT))
 
 
 def test_speeds_are_remembered_for_a_day_and_a_verifier_keeps_them(
     market: Market, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     participant = market.start(market.party(), lambda _: None).participant
-    first = measure_machine(participant, reuse=True)
+    first = measure_machine(participant, role="verifier")
     assert first.gpu_bytes == 0
     assert 1e8 < first.fp32_flops < 1e14
     assert first.uplink > 1e5
@@ -112,7 +112,7 @@ def test_speeds_are_remembered_for_a_day_and_a_verifier_keeps_them(
 
     with monkeypatch.context() as next_day:
         next_day.setattr("sentinel_market.node.measurement._REMEMBERED_SECONDS", 0)
-        assert measure_machine(participant, reuse=True).fp32_flops == first.fp32_flops
+        assert measure_machine(participant, role="verifier").fp32_flops == first.fp32_flops
     assert measure_machine(participant).fp32_flops != first.fp32_flops
 
 

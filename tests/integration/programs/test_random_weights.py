@@ -34,7 +34,7 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
     verifier = market.start_verifier().party
     for slot in range(4):
         market.start_worker(slot=slot)
-    job_id = market.post(spec, [verifier])
+    job_id = market.post(spec, verifier)
 
     records = market.wait_for_end(job_id)
 
@@ -66,7 +66,7 @@ def test_a_swarm_pretrains_a_mixture_of_experts(market: Market, tmp_path: Path, 
     verifier = market.start_verifier().party
     for slot in range(2 * spec.parallelism.stages):
         market.start_worker(slot=slot)
-    job_id = market.post(spec, [verifier])
+    job_id = market.post(spec, verifier)
 
     records = market.wait_for_end(job_id)
 

@@ -24,7 +24,7 @@ def test_the_default_job_is_exact_and_everybody_gets_the_money(market: Market, m
     verifier, worker = market.start_verifier(), market.start_worker()
     wallets = [market.chain.token.balance_of(program.party.account) for program in (worker, verifier)]
     spec = make_spec(model)
-    job_id = market.post(spec, [verifier.party])
+    job_id = market.post(spec, verifier.party)
 
     records = market.wait_for_end(job_id)
 
@@ -53,7 +53,7 @@ def test_a_verifier_that_streams_audits_workers_that_do_not(
         market.start_worker(slot=slot)
     spec = make_spec(model, steps=4, stages=2)
 
-    records = market.wait_for_end(market.post(spec, [verifier]))
+    records = market.wait_for_end(market.post(spec, verifier))
 
     assert_complete(market, spec, records)
     assert not dropped_accounts(market, records)
@@ -63,7 +63,7 @@ def test_a_verifier_that_streams_audits_workers_that_do_not(
 def test_the_programs_serve_one_job_after_another_and_two_at_once(market: Market, model: ModelSection) -> None:
     verifier = market.start_verifier().party
     specs = [make_spec(model, steps=steps) for steps in (1, 2, 3)]
-    job_ids = [market.post(spec, [verifier]) for spec in specs]
+    job_ids = [market.post(spec, verifier) for spec in specs]
     market.start_worker()
     market.start_worker()
 

@@ -28,12 +28,12 @@ from sentinel_market.protocol.messages import (
     GenerationMessage,
     M,
     ReportMessage,
+    RoundMessage,
     Signed,
     ValidationLossMessage,
-    VoteMessage,
     sign_message,
 )
-from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS, Proposal
+from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS, Proposal, list_backer_limits
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
@@ -41,13 +41,13 @@ from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import accept_job, make_report, send_record, settle_sample, slash
+from testbed.jobs_on_chain import accept_job, close_round, make_report, settle, slash
 from testbed.localnet import UNIT, Party, run_localnet
 from testbed.machines import MACHINES
 from testbed.market import STAKE, Market, make_spec, run_market
 from testbed.models import load_test_model, write_model
 from testbed.small_job import make_update
-from tests.integration.coordinator.support import AUDIT_KEY
+from tests.integration.coordinator.support import AUDIT_KEY, make_finding
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.open_runs import TOKENIZER, open_pool, pledge
 
@@ -166,13 +166,13 @@ def test_all_views_follow_a_live_network(
     market.start_verifier(judge)
     model = load_test_model(write_model(tmp_path / "tiny-llama"))
     spec = make_spec(model, steps=40, stages=2, num_audits=0, rounds=RoundsSection(steps=5))
-    job_id = market.post(replace(spec, name="support-chats"), [verifier], start_fee=UNIT // 100)
+    job_id = market.post(replace(spec, name="support-chats"), verifier, start_fee=UNIT // 100)
     rounds = RoundsSection(steps=50, step_seconds=10)
     large = make_spec(LARGE_MODEL, steps=1000, replicas=2, precision="bf16", rounds=rounds)
     large = replace(large, name="legal-summaries", compute_class=GPU_CLASS)
     # This verifier runs no program, because the job needs a GPU. The test acts for it.
     gpu_verifier = market.verifier()
-    accept_job(market.post(large, [gpu_verifier], price=UNIT // 2000), [gpu_verifier])
+    accept_job(market.post(large, gpu_verifier, price=UNIT // 2000), gpu_verifier)
     honest = market.start_worker(job=1, slot=0, policy=replace(policy, name="attic-rig"))
     liar = lying_trainer("input_gradient", inflate, steps=range(24, 40))
     cheat = market.start_worker(job=1, slot=1, trainer=liar).party
@@ -185,7 +185,7 @@ def test_all_views_follow_a_live_network(
     try:
         market.start_worker(job=1, slot=1, policy=replace(policy, name="kestrel"), trainer=hanging_trainer(32, wake))
         browser.run("waitForText", "Step 32", "of 30 paid steps", "tokens/s", "Rejected step", "was slashed by 1.00")
-        browser.run("waitForText", "Not due yet", "computing", "waiting", "Paid steps", "% replayed by verifiers")
+        browser.run("waitForText", "Not due yet", "computing", "waiting", "Paid steps", "% replayed by the verifier")
         browser.run("assertUndisturbed")
         browser.run("checkLayout", "job", 3)
         browser.run("selectChart", "Stage 0, activation")
@@ -224,15 +224,16 @@ def test_all_views_follow_a_live_network(
     browser.run("waitForText", "attic-rig", "Online", "0.40 TEST", "CPU")
     browser.run("checkLayout", "account", 1)
 
-    # The verifier reports an honest worker, without a finding and with junk as its evidence.
+    # The verifier reports an honest worker, with junk as its evidence.
     with market.connect(verifier) as client:
         report = make_report(job_id, verifier, LeaseId(0, 1), evidence=client.put_blob(job_id, b"junk"))
         case_id = market.chain.domain.report_digest(report)
-        message = ReportMessage(job=job_id, report=report, signature=verifier.key.sign(bytes.fromhex(case_id)).hex())
+        signature = verifier.key.sign(bytes.fromhex(case_id)).hex()
+        message = ReportMessage(job=job_id, report=report, signature=signature, finding=make_finding(report.accused))
         client.post_message(job_id, sign_message(verifier.key, message).envelope)
     browser.run("search", case_id)
-    browser.run("waitForText", "another verifier refused the report", "has no finding for this case")
-    browser.run("checkLayout", "case-without-finding")
+    browser.run("waitForText", "a judge refused the report", "80 % off")
+    browser.run("checkLayout", "case-refused")
     browser.run("assertNoProblems")
 
     browser.run("search", "99")
@@ -252,13 +253,13 @@ def test_all_views_follow_a_live_network(
 
 def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
     verifier, worker, url = market.verifier(), market.party(), market.coordinator.url
-    job_id = market.post(make_spec(LARGE_MODEL, steps=1000, rounds=RoundsSection(steps=50)), [verifier])
-    accept_job(job_id, [verifier])
+    job_id = market.post(make_spec(LARGE_MODEL, steps=1000, rounds=RoundsSection(steps=50)), verifier)
+    accept_job(job_id, verifier)
 
     def record(roster: LeaseId, *dropped: LeaseId) -> None:
         job = market.job(job_id)
         fields = {"work": (), "checkpoint": NO_CHECKPOINT, "roster": (roster,), "cursors": (0,), "dropped": dropped}
-        send_record(job, RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields), [verifier])
+        verifier.chain.market.close_round(RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields))
 
     lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
     record(lease)
@@ -286,8 +287,8 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
 ) -> None:
     verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
     spec = make_spec(LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps)
-    job_id = market.post(spec, [verifier])
-    record = accept_job(job_id, [verifier])
+    job_id = market.post(spec, verifier)
+    record = accept_job(job_id, verifier)
     holders = {
         party.chain.market.claim_slot(job_id, slot, party.account): party
         for slot, party in enumerate([worker] * 9 + [cheat] + [worker] * (stages * replicas - 10))
@@ -321,19 +322,40 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
         roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={}, paces={})
         record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
         audits = {"flagged": (1,) if number == 2 else (), "left_out": (2,) if number == 4 else ()}
-        post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, **audits))
-        send_record(market.job(job_id), record, [verifier])
+        post(verifier, RoundMessage(job=job_id, record=record, **audits))
+        verifier.chain.market.close_round(record)
     slash(make_report(job_id, verifier, accused), verifier, [judge])
     with market.connect(verifier) as client:
         client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
 
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", f"{replicas} replicas", "Catching up", "Its replica was late", "Rejected and slashed")
-    browser.run("waitForText", "Flagged", "left out", "Merged and audited", "% replayed by verifiers")
+    browser.run("waitForText", "Flagged", "left out", "Merged and audited", "% replayed by the verifier")
     browser.run("waitForText", "Workers' pay", "Not due yet", "computing", "waiting")
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)
+    browser.run("assertNoProblems")
+
+
+def test_a_tainted_job_names_its_false_update_and_the_last_checkpoint_before_it(
+    market: Market, browser: Browser
+) -> None:
+    verifier, honest, cheat = market.verifier(), market.party(), market.party()
+    job_id = market.post(make_spec(LARGE_MODEL, steps=40, replicas=2, save_steps=10), verifier)
+    accept_job(job_id, verifier)
+    first, second = (
+        party.chain.market.claim_slot(job_id, slot, party.account) for slot, party in enumerate((honest, cheat))
+    )
+    for lease, steps in ((first, 12), (first, 4), (second, 4), (first, 20)):
+        close_round(job_id, verifier, lease, steps, last=steps == 20)
+    settle(job_id, verifier, honest.account)
+    settle(job_id, verifier, cheat.account, Outcome.FAILED, first_merged_round=4)
+
+    browser.run("open", f"{market.coordinator.url}/#/job/1")
+    browser.run("waitForText", "Tainted", "is finished but tainted", "is the one after step 12", "was frozen")
+    browser.run("assertNoText", "a success")
+    browser.run("checkLayout", "job-tainted", 1)
     browser.run("assertNoProblems")
 
 
@@ -374,7 +396,7 @@ def play_rounds(
             roster = build_roster(spec, set(holders), cursors=advance_cursors(plan, results), compute_ms={}, paces={})
             record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=[], faulty=[], last=False)
             market.net.advance_time(3600)
-            send_record(job, record, [verifier])
+            verifier.chain.market.close_round(record)
             if results and job.rounds % 2:
                 steps = market.job(job_id).recorded_steps
                 loss = model_loss(spec.start.steps + steps)
@@ -386,20 +408,21 @@ def play_rounds(
 def end_early(market: Market, job_id: str, verifier: Party) -> RoundRecord:
     job = market.job(job_id)
     last = replace(market.records(job_id)[-1], parent=job.newest_record, work=(), last=True)
-    return send_record(job, last, [verifier])
+    verifier.chain.market.close_round(last)
+    return last
 
 
 def start_run_job(market: Market, job_id: str, spec: JobSpec, verifier: Party) -> None:
     key, account = market.submitter.cold_key, market.job(job_id).submitter
     with CoordinatorClient(market.coordinator.url, market.chain.domain, key, account=account) as client:
         client.put_job_file(job_id, spec.to_bytes())
-    accept_job(job_id, [verifier])
+    accept_job(job_id, verifier)
 
 
 def play_successor(market: Market, start: RoundRecord, verifier: Party) -> RoundRecord:
     """Continue pool 1 with a job that writes hostile samples and ends early. Return its last record."""
     pools, first = market.submitter.cold_chain.pools, make_run_spec()
-    _, steps = pools.quote_successor(1, 1)
+    _, steps = pools.quote_successor(1)
     spec = derive_successor(first, first, start, steps=steps, learning_rate=0.0001)
     job_id = pools.post_successor(1, replace(pools.get_pool(1).terms, job_file=spec.digest(), steps=steps))
     start_run_job(market, job_id, spec, verifier)
@@ -422,7 +445,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
 
     def open_run(title: str, about: str, *pledges: int) -> None:
         proposal = Proposal(title=title, about=about, sources=("fineweb-edu (0.7)", "wikipedia (0.3)"))
-        number = open_pool(market.net, organizer, [verifier], spec=spec, proposal=proposal, **RUN_PRICES)
+        number = open_pool(market.net, organizer, verifier, spec=spec, proposal=proposal, **RUN_PRICES)
         for backer, amount in zip(workers, pledges, strict=False):
             pledge(backer, number, amount * UNIT)
 
@@ -432,6 +455,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("waitForText", "Funding", "fineweb-edu", "Never refunded", "the usual waits", "north-lab")
     browser.run("waitForText", "2 to 16 slots", "Smallest pledge", "Closing time", "Traffic", "no ownership or revenue")
     browser.run("waitForText", "Still missing", brief_amount(market.chain.pools.get_pool(1).missing, is_needed=True))
+    browser.run("waitForText", *list_backer_limits(market.chain.pools.get_pool(1)))
     browser.run("checkLayout", "run-funding")
     browser.run("copy", "Copy Pledge", f"sentinel job pledge 1 AMOUNT --network {line}")
     browser.run("copy", "Join as a worker", f"sentinel join {line}")
@@ -448,15 +472,15 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("waitForText", "Time left")
     open_run("A base model for Swahili", "Most open models barely read Swahili. This one learns it first.", 70, 45, 30)
     open_run("Tiny Proofs 1B", "A small model of mathematical text, for research on reasoning.", 35, 20)
-    for sample, outcome in enumerate((Outcome.PASSED, Outcome.PASSED, Outcome.FAILED), start=1):
-        settle_sample(job_id, [verifier], sample, outcome)
+    for worker, outcome in zip(workers, (Outcome.PASSED, Outcome.PASSED, Outcome.FAILED), strict=False):
+        settle(job_id, verifier, worker.account, outcome, first_merged_round=3)
     with market.connect(verifier) as client:
         report = make_report(job_id, verifier, LeaseId(2, 1), evidence=client.put_blob(job_id, b"evidence"))
         signature = verifier.key.sign(bytes.fromhex(market.chain.domain.report_digest(report))).hex()
-        message = ReportMessage(job=job_id, report=report, signature=signature)
+        message = ReportMessage(job=job_id, report=report, signature=signature, finding=make_finding(report.accused))
         client.post_message(job_id, sign_message(verifier.key, message).envelope)
     browser.run("waitForText", "of 16 slots", "old-miner", "Frozen", "overdue audits")
-    browser.run("waitForText", "No judge has ruled on 1 report")
+    browser.run("waitForText", "No judge has ruled on 1 report", "1 recorded update failed its replay")
     browser.run("checkLayout", "run", 1)
     browser.run("clickLink", "Job 1")
     browser.run("waitForText", f"its organizer {organizer.account[:6]}", "Any backer can pull", "was frozen")
@@ -472,13 +496,14 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     last = play_successor(market, market.records(job_id)[10], verifier)
     market.net.advance_time(MAX_CONTINUING_SECONDS)
     browser.run("waitForText", last.checkpoint, "sentinel job refund 1", "Settling", "no success", "pay is late")
+    browser.run("waitForText", "earlier job 1: 1 recorded update failed its replay")
     browser.run("waitForText", "Jobs of this run", "Continued here", MARKUP, "parameters", "--key backer")
     browser.run("assertHarmless")
     browser.run("checkLayout", "run-ended", 1)
     browser.run("copy", "downloads the model", f"sentinel job pull 2 run-1 --network {line}")
-    browser.run("search", workers[0].account)
+    browser.run("search", workers[-1].account)
     browser.run("waitForText", "Pay as a worker", "pay is late", "While pay is held")
-    browser.run("checkLayout", "account-held", 1)
+    browser.run("checkLayout", "account-held")
     browser.run("assertNoProblems")
 
 
@@ -491,8 +516,8 @@ def test_an_organizers_text_stays_plain_text_in_its_box(market: Market, browser:
     about = f"\u202e{MARKUP}\x1b[2J\n{fake}\nZ" + "\u0301" * 500 + "\n" * 500 + "W" * 1500 + "\nline" * 200
     hostile = Proposal(title=f"safe\u202egnp.exe {MARKUP}" + "W" * 58, about=about, sources=("\u2067" + "W" * 79,) * 16)
     for proposal in (hostile, Proposal(title="\u200b\u202e \n"), Proposal(title="\ufdfd" * 99 + "a", about="שלום")):
-        open_pool(market.net, market.submitter, [verifier], spec=spec, proposal=proposal, storage_fee=900 * UNIT)
-    open_pool(market.net, market.submitter, [verifier], spec=replace(spec, tokenizer=None))
+        open_pool(market.net, market.submitter, verifier, spec=spec, proposal=proposal, storage_fee=900 * UNIT)
+    open_pool(market.net, market.submitter, verifier, spec=replace(spec, tokenizer=None))
 
     browser.run("open", market.coordinator.url)
     browser.run("waitForText", f"safegnp.exe {MARKUP}", "Pool 2", "Pool 3")

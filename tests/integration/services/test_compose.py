@@ -121,7 +121,7 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         market.start_worker(slot=0)
         market.start_worker(slot=1)
         spec = make_spec(load_test_model(write_model(tmp_path / "model")), steps=16, stages=2)
-        job_id = market.post(spec, [verifier])
+        job_id = market.post(spec, verifier)
         market.wait_for_steps(job_id, 2)
         for own_url in coordinators:
             assert 'method="POST",route="/jobs/{job}/feed",status="204"' in http.get(f"{own_url}/metrics").text

@@ -36,12 +36,12 @@ def test_a_post_to_one_coordinator_wakes_a_long_poll_at_another(
         wait_until(lambda: is_polled(reading, job.id))
         if loses_connections:
             postgres.execute(END_LISTENING)
-        envelope = writing.post(parties.verifiers[0], job.validation())
+        envelope = writing.post(parties.verifier, job.validation())
         assert [signed.envelope for signed in poll.result().messages] == [envelope]  # At its deadline it has none.
 
 
 def test_a_status_at_one_coordinator_reaches_the_memory_of_another(parties: Parties, start_server: StartServer) -> None:
-    writing, reading, job, verifier = start_server(), start_server(), parties.post_job(), parties.verifiers[0]
+    writing, reading, job, verifier = start_server(), start_server(), parties.post_job(), parties.verifier
 
     def get_states() -> list[str]:
         return [seen.status.state for seen in reading.client(parties.submitter).get_statuses(job.id)]
@@ -53,7 +53,7 @@ def test_a_status_at_one_coordinator_reaches_the_memory_of_another(parties: Part
 
 
 def test_positions_are_neither_reused_nor_skipped(parties: Parties, start_server: StartServer) -> None:
-    servers, job, verifier = (start_server(), start_server()), parties.post_job(), parties.verifiers[0]
+    servers, job, verifier = (start_server(), start_server()), parties.post_job(), parties.verifier
     clients = [server.client(verifier) for server in servers]
     envelopes = [sign_message(verifier.key, job.validation(steps=steps)).envelope for steps in range(60)]
     seen: list[Envelope] = []

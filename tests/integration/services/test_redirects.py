@@ -94,7 +94,7 @@ def test_a_workers_update_comes_from_the_store_despite_cuts_and_an_expired_url(
     parties: Parties, seaweed: Seaweed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = secrets.token_bytes(10 * SIZE)
-    job, worker, verifier = parties.post_job(), parties.workers[0], parties.verifiers[0]
+    job, worker, verifier = parties.post_job(), parties.workers[0], parties.verifier
     job.claim(worker, 0)
     with CuttingProxy(seaweed.port, cut_after=SIZE) as proxy:
         network = replace(parties.net.network, store_url=proxy.url)
@@ -128,7 +128,7 @@ def test_a_workers_update_comes_from_the_store_despite_cuts_and_an_expired_url(
 def test_no_url_lets_an_organizer_or_a_backer_read_an_unpaid_update(parties: Parties, swarm: Swarm) -> None:
     organizer, backer, worker = parties.submitter, parties.outsider, parties.workers[0]
     pools = organizer.cold_chain.pools
-    number = open_pool(parties.net, organizer, parties.verifiers)
+    number = open_pool(parties.net, organizer, parties.verifier)
     pledge(backer, number, pools.get_pool(number).target)
     swarm.job = job = PostedJob(parties, pools.post_job(number), make_spec())
     job.accept()

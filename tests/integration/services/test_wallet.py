@@ -60,7 +60,7 @@ class Backer:
 def test_a_wallet_pledges_and_gets_refunds_and_no_mishap_costs_tokens(market: Market, browser: Browser) -> None:  # noqa: F811
     share_network(market, temporary=True)
     network, token = market.net.network, market.chain.token
-    open_pool(market.net, market.submitter, [market.verifier()])
+    open_pool(market.net, market.submitter, market.verifier())
     backer = Backer(browser, market, f"\u202e{MARKUP}" + "W" * 5000, "\ufdfd" * 99)
     browser.run("waitForText", network.contracts["Pools"], "no ownership", "never refunded", "cannot be compared")
     browser.run("assertHarmless")
@@ -112,7 +112,7 @@ def test_a_wallet_pledges_and_gets_refunds_and_no_mishap_costs_tokens(market: Ma
 @pytest.mark.parametrize("mishap", ["another view", "a silent node"])
 def test_a_backer_learns_that_it_has_paid(market: Market, browser: Browser, mishap: str) -> None:  # noqa: F811
     network = market.net.network
-    open_pool(market.net, market.submitter, [market.verifier()])
+    open_pool(market.net, market.submitter, market.verifier())
     backer = Backer(browser, market)
     market.net.chain.fund(network, gas=[backer.account], amounts={backer.account: UNIT})
     browser.run("addNode", hex(network.chain_id), network.rpc[0])

@@ -32,7 +32,6 @@ from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobHandle, JobRefusedError, Options, Quote
-from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.receipt import read_receipt
@@ -49,7 +48,7 @@ from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, Coo
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from testbed.coordinator import RunningCoordinator
-from testbed.jobs_on_chain import accept_job, send_record
+from testbed.jobs_on_chain import accept_job
 from testbed.localnet import UNIT, LocalNet, Party
 from testbed.machines import TEST_MARKET
 from testbed.market import Market, run_market
@@ -150,16 +149,15 @@ def sentinel(*arguments: str, code: int = 0) -> str:
 def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_deadline(sam: Submitter) -> None:
     chain = sam.market.chain
     assert MarketState.from_network(chain.network, chain.deployment) == replace(TEST_MARKET, **PRICES)
-    verifiers = [sam.verifier, sam.add_verifier()]
     sam.publish(sam.market.party(), "worker")
-    quote = sam.quote(Options(num_verifiers=2, price="0.0123456789", stages=2, deadline_hours=0.2))
+    quote = sam.quote(Options(price="0.0123456789", stages=2, deadline_hours=0.2))
     job = sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget
-    accept_job(job.history().job.id, verifiers)
+    accept_job(job.history().job.id, sam.verifier)
     sam.market.net.advance_time(720)
     with pytest.raises(FatalError, match="ended after 0 of"):
         list(job.follow(interval=0.1))
-    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == job.cost().total < quote.cost.total
+    assert quote.terms.start_fee < FUNDS - sam.wallet() == job.cost().total < quote.cost.total
 
 
 def test_a_handle_reconnects_after_its_client_was_closed(sam: Submitter) -> None:
@@ -228,18 +226,32 @@ def test_a_newly_admitted_verifier_is_chosen_without_being_named(sam: Submitter)
     newcomer = sam.add_verifier()
     assert newcomer.account in sentinel("network", "verifiers")
     job = sam.post(sam.quote(Options(name="second")))
-    assert job.history().job.terms.verifiers == (newcomer.account,)
+    assert job.history().job.terms.verifier == newcomer.account
     sam.market.net.remove(newcomer)
     assert newcomer.account not in sentinel("network", "verifiers")
     with pytest.raises(FatalError, match="sentinel job continue 2"):
         list(job.follow(interval=0.1))
-    assert sam.quote().terms.verifiers == (sam.verifier.account,)
+    assert sam.quote().terms.verifier == sam.verifier.account
+
+
+def test_a_continued_job_gets_the_verifier_that_its_command_names(
+    sam: Submitter, interrupted: Callable[..., str]
+) -> None:
+    accept_job(sam.post().history().job.id, sam.verifier)
+    sam.add_verifier()
+    dearer = sam.market.verifier()
+    sam.publish(dearer, "verifier", cents=50)
+
+    interrupted("job", "continue", "1", "--verifier", dearer.account, "--yes")
+
+    assert sam.client.job(1).history().job.is_closed
+    assert sam.client.job(2).history().job.terms.verifier == dearer.account
 
 
 def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submitter) -> None:
     job = sam.post().history().job
     assert short_address(sam.verifier.account) in sentinel("job", "watch", "1", "--once")
-    accept_job(job.id, [sam.verifier])
+    accept_job(job.id, sam.verifier)
     worker = sam.market.party()
     with sam.market.connect(sam.verifier) as verifier_client, sam.market.connect(worker) as worker_client:
         verifier_client.put_status(job.id, Status(role="verifier", account=sam.verifier.account, state="accepted"))
@@ -250,7 +262,7 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 
 @pytest.mark.soak
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
-def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
+def test_one_command_continues_a_job_whose_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
     job = sam.client.post(sam.quote(Options(steps=20, num_audits=0)))
     job_id = job.history().job.id
@@ -266,7 +278,7 @@ def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter)
     output = sentinel("job", "continue", "1", "--yes", "--out", "model")
     earlier, receipt = market.job(job_id), read_receipt(Path("model"))
     assert receipt is not None
-    assert receipt.verifiers == (second.party.account,)
+    assert receipt.verifier == second.party.account
     assert 0 < earlier.recorded_steps == receipt.spec.start.steps == 20 - read_record(Path("model")).steps
     assert earlier.is_closed
     assert "sentinel job close 1" in " ".join(output.split())
@@ -408,12 +420,12 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
 ) -> None:
     monkeypatch.setattr("sentinel_market.submitter.job_handle._CHECK_FILES_SECONDS", 0)
     job_id = sam.post().history().job.id
-    accept_job(job_id, [sam.verifier])
+    accept_job(job_id, sam.verifier)
 
     def record_nothing() -> None:
         job = sam.market.job(job_id)
         fields = {"work": (), "checkpoint": NO_CHECKPOINT, "roster": (GAP,), "cursors": (0,), "dropped": ()}
-        send_record(job, RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields), [sam.verifier])
+        sam.verifier.chain.market.close_round(RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields))
 
     record_nothing()
     follower = sam.client.job(1).follow(interval=0)

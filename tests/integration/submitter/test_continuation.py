@@ -21,7 +21,7 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.throttle import Throttle
 from sentinel_market.utils.version import PROTOCOL_VERSION
-from testbed.jobs_on_chain import accept_job, make_record, send_record
+from testbed.jobs_on_chain import accept_job, make_record, release_all
 from tests.integration.submitter.test_client import Submitter
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
 
@@ -35,7 +35,7 @@ class FirstJob:
         quote = sam.quote(Options(steps=10))
         self.sam, self.spec = sam, replace(quote.spec, version=version)
         self.id = sam.post(replace(quote, spec=self.spec)).history().job.id
-        accept_job(self.id, [sam.verifier])
+        accept_job(self.id, sam.verifier)
         self.lease = sam.worker.chain.market.claim_slot(self.id, 0, sam.worker.account)
         self._send(make_record(sam.market.job(self.id), self.lease, 0, work=()))
 
@@ -54,7 +54,8 @@ class FirstJob:
         return self.sam.client.quote_continuation(self.sam.client.job(1).fetch_checkpoint())
 
     def _send(self, record: Any) -> None:
-        send_record(self.sam.market.job(self.id), record, [self.sam.verifier])
+        self.sam.verifier.chain.market.close_round(record)
+        release_all(self.id, self.sam.verifier)
 
 
 def test_a_repeated_command_finishes_the_copy_of_the_checkpoint_that_was_paid_for(

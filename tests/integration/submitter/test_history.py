@@ -18,13 +18,14 @@ from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause, Trigger
 from sentinel_market.protocol.market import GAP, RoundRecord
 from sentinel_market.protocol.messages import (
     ClaimDigests,
-    FindingMessage,
+    Finding,
     Message,
     Reason,
+    ReportMessage,
+    RoundMessage,
     Signed,
     UpdateMessage,
     ValidationLossMessage,
-    VoteMessage,
     sign_message,
     to_micronats,
 )
@@ -44,8 +45,8 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, DivergedError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
-from sentinel_market.verification.proofs import make_proof
-from testbed.jobs_on_chain import accept_job, close_round, training_losses
+from sentinel_market.verification.proofs import make_proof, open_proof
+from testbed.jobs_on_chain import accept_job, close_round, make_record, make_report, training_losses
 from testbed.localnet import Party
 from testbed.market import Market, make_spec
 from testbed.models import chats
@@ -58,16 +59,16 @@ AUDIT_KEY = derive_key(b"secret", "test")
 
 
 class ScriptedJob:
-    """A job with one worker and three verifiers, after its acceptance and the record with its first roster."""
+    """A job with one worker, after its acceptance and the record with its first roster."""
 
     def __init__(self, market: Market, base: ModelSection, **options: Any) -> None:
         self.market = market
         self.spec = make_spec(base, **options)
         self.model = StageModel(base)
         self.worker = market.party()
-        self.verifiers = [market.net.party() for _ in range(3)]
-        self.job_id = market.post(self.spec, self.verifiers, allowed_workers=(self.worker.account,))
-        accept_job(self.job_id, self.verifiers)
+        self.verifier = market.net.party()
+        self.job_id = market.post(self.spec, self.verifier, allowed_workers=(self.worker.account,))
+        accept_job(self.job_id, self.verifier)
         self.lease = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
         self.checkpoints: list[str] = []
         first = self.record(0, work=())
@@ -81,7 +82,7 @@ class ScriptedJob:
         self.checkpoints.append(self.market.client.put_blob(self.job_id, manifest.to_bytes()))
         if self.spec.is_swarm:
             changes |= {"roster": (self.lease, GAP), "cursors": (steps, 0)}
-        return close_round(self.job_id, self.verifiers, self.lease, steps, checkpoint=self.checkpoints[-1], **changes)
+        return close_round(self.job_id, self.verifier, self.lease, steps, checkpoint=self.checkpoints[-1], **changes)
 
     def publish(self, party: Party, message: Message) -> None:
         with self.market.connect(party) as client:
@@ -106,38 +107,29 @@ class ScriptedJob:
         self.publish(signer or self.worker, message)
         return sign_message((signer or self.worker).key, message)
 
-    def prove(self, party: Party, *cursors: int) -> None:
+    def prove(self, *cursors: int) -> None:
         for cursor in cursors:
-            self.publish(party, make_proof(party.account, self.update(cursor, 5), AUDIT_KEY))
+            self.publish(self.verifier, make_proof(self.verifier.account, self.update(cursor, 5), AUDIT_KEY))
 
-    def validation(self, party: Party, record: int, steps: int, loss: int) -> None:
+    def validation(self, record: int, steps: int, loss: int, *, signer: Party | None = None) -> None:
         checkpoint = self.checkpoints[record - 2]
-        self.publish(
-            party, ValidationLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=to_micronats(loss))
+        message = ValidationLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=to_micronats(loss))
+        self.publish(signer or self.verifier, message)
+
+    def explain(self, record: RoundRecord, **fields: Any) -> None:
+        self.publish(self.verifier, RoundMessage(job=self.job_id, record=record, **fields))
+
+    def make_finding(self, reason: str) -> Finding:
+        details = "l2 is 9.1, and the threshold is 1.2"
+        return Finding(
+            accused=self.lease, replica=0, cursor=4, trigger=Trigger.EMA_CHECK, details=details, reason=reason
         )
 
-    def agree_on_loss(self, record: int, steps: int, loss: int) -> None:
-        for party in self.verifiers[:2]:
-            self.validation(party, record, steps, loss)
-
-    def vote(self, party: Party, record: RoundRecord, *, reason: Reason | None = None) -> None:
-        message = VoteMessage(
-            job=self.job_id,
-            record=record,
-            signature=party.key.sign(bytes.fromhex(self.market.chain.domain.record_digest(record))).hex(),
-            drops=(reason,) if reason and record.dropped else (),
-            failure=None if record.dropped else reason,
-        )
-        self.publish(party, message)
-
-    def accuse(self, party: Party, reason: str) -> None:
-        figures = {"trigger": Trigger.EMA_CHECK, "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
-        self.publish(
-            party,
-            FindingMessage(
-                job=self.job_id, accused=self.lease, run=self.job_id, replica=0, cursor=4, evidence=None, **figures
-            ),
-        )
+    def report(self, reason: str, *, signer: Party | None = None) -> None:
+        report = make_report(self.job_id, self.verifier, self.lease, evidence=self.checkpoints[0])
+        signature = self.verifier.key.sign(bytes.fromhex(self.market.chain.domain.report_digest(report))).hex()
+        message = ReportMessage(job=self.job_id, report=report, signature=signature, finding=self.make_finding(reason))
+        self.publish(signer or self.verifier, message)
 
 
 @pytest.fixture
@@ -148,21 +140,21 @@ def script(market: Market, base: ModelSection) -> ScriptedJob:
 def test_only_the_first_message_of_the_right_signer_counts(
     script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history, (first, second, third) = script.history, script.verifiers
+    history = script.history
     script.update(0, 5)
     script.update(0, 6)
     script.update(1, 7, run="ee" * 32)
     script.update(9, 7)
-    for verifier, loss in ((first, 900), (first, 800), (second, 4), (third, 4)):
-        script.validation(verifier, 2, 0, loss)
-    script.validation(first, 2, 7, 1)
+    script.validation(2, 0, 4)
+    script.validation(2, 0, 800)
+    script.validation(2, 7, 1)
 
     # A hostile coordinator also lets these through.
     smuggled: list[Any] = []
     monkeypatch.setattr(script, "publish", lambda party, message: smuggled.append(sign_message(party.key, message)))
-    script.update(1, 7, signer=first)
-    script.validation(script.worker, 2, 0, 0)
-    script.accuse(script.worker, "a worker may not say this")
+    script.update(1, 7, signer=script.verifier)
+    script.validation(2, 0, 0, signer=script.worker)
+    script.report("a worker may not say this", signer=script.worker)
     page = script.market.client.read_feed(script.job_id)
     monkeypatch.setattr(
         history.coordinator, "read_feed", lambda *_, **__: replace(page, messages=smuggled + page.messages)
@@ -176,32 +168,42 @@ def test_only_the_first_message_of_the_right_signer_counts(
     assert len(history._stated) == 1
 
 
-def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(script: ScriptedJob) -> None:
-    honest, *others = sorted(script.verifiers, key=lambda party: party.account.lower())
-    record = script.record(2)
-    for party in others:
-        party.cold_chain.vault.set_hot_key(honest.key.address, 0)
-    script.vote(honest, record)
+def test_only_the_message_whose_record_is_on_the_chain_explains_a_round(script: ScriptedJob) -> None:
+    """A verifier that restarts between its message and its record decides anew."""
+    record = make_record(script.market.job(script.job_id), script.lease, 1, last=True, checkpoint=script.checkpoints[0])
+    script.explain(replace(record, cursors=(2,)), failure=Reason.from_error("before the restart"))
+    script.explain(record, failure=Reason.from_error("after the restart"))
     script.history.refresh()
-    assert (3, honest.account) in script.history.votes
+    assert script.history.failure == ""
+
+    script.verifier.chain.market.close_round(record)
+    script.history.refresh()
+    assert script.history.failure == "after the restart"
+
+
+def test_a_report_brings_its_finding_before_any_record(script: ScriptedJob) -> None:
+    script.record(3)
+    script.prove(0)
+    script.report("it is false")
+    script.history.refresh()
+
+    assert [finding.reason for finding in script.history.findings] == ["it is false"]
+    assert [steps.steps for steps in script.history.unaudited] == [((0, 1), (0, 2))]
 
 
 def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: ScriptedJob, tmp_path: Path) -> None:
-    history, (first, second, third) = script.history, script.verifiers
+    history = script.history
     for cursor in range(4):
         script.update(cursor, 5)
-    script.prove(first, 0, 3)
+    script.prove(0, 3)
     history.refresh()
     script.record(2)
     script.record(1)
-    script.prove(second, 2, 3)
-    script.prove(third, 0, 2)
-    script.accuse(first, "<script>")
-    script.accuse(second, "only the first finding is shown")
-    script.vote(
-        first,
+    script.prove(2)
+    script.explain(
         script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True),
-        reason=Reason(cause=Cause.FAULT, details="it lied"),
+        drops=(Reason(cause=Cause.FAULT, details="it lied"),),
+        findings=(script.make_finding("<script>"), script.make_finding("only the first finding is shown")),
     )
 
     history.refresh()
@@ -212,7 +214,7 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
     name = short_address(history.leases[script.lease].worker)
     assert describe_incidents(history)[:3] == [
         f"Step 5: The EMA check flagged worker {name} (l2 is 9.1, and the threshold is 1.2).",
-        f"Step 5: A verifier refused the result of worker {name} (<script>).",
+        f"Step 5: The verifier refused the result of worker {name} (<script>).",
         f"Record 5: Worker {name} was dropped from slot 0 (it lied), and lost its deposit of 0.010 TEST. "
         "That discards 1 earlier step without pay.",
     ]
@@ -223,24 +225,13 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
     assert "<script>" not in (tmp_path / "report.html").read_text()
 
 
-def test_one_verifier_cannot_hide_the_unaudited_steps_of_a_cheat(script: ScriptedJob) -> None:
-    honest, liar, _ = script.verifiers
-    script.record(3)
-    script.prove(honest, 0)
-    script.prove(liar, 0, 1, 2)
-    script.accuse(honest, "it is false")
-    script.history.refresh()
-
-    assert [steps.steps for steps in script.history.unaudited] == [((0, 1), (0, 2))]
-
-
 def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script: ScriptedJob, base: ModelSection, tmp_path: Path
 ) -> None:
     history, market, source = script.history, script.market, RunSources(model=base.name)
     script.update(0, 5)
     script.update(1, 4)
-    script.agree_on_loss(2, 0, 1)
+    script.validation(2, 0, 1)
     history.refresh()
     script.record(2)
     market.coordinator.stop()
@@ -254,7 +245,7 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
         pull_result(history, tmp_path / "result", source=source)
     market.client.put_job_file(script.job_id, script.spec.to_bytes())
     script.update(2, 3)
-    script.vote(script.verifiers[0], script.record(1, last=True), reason=Reason(cause=Cause.DIVERGED))
+    script.explain(script.record(1, last=True), failure=Reason(cause=Cause.DIVERGED))
     history.refresh()
     assert training_losses(history) == {0: 5.0, 1: 4.0, 2: 3.0}
     assert history.diverged
@@ -273,9 +264,8 @@ def test_the_terminal_shows_the_time_left_of_the_web_page_unless_the_job_waits(s
     market = script.market
     market.net.advance_time(100)
     script.record(1)
-    for party in script.verifiers:
-        with market.connect(party) as client:
-            client.put_status(script.job_id, Status(role="verifier", account=party.account, state="working"))
+    with market.connect(script.verifier) as client:
+        client.put_status(script.job_id, Status(role="verifier", account=script.verifier.account, state="working"))
     script.history.refresh()
     reader, progress = PaceReader(), JobProgress(steps=10)
     on_page = market.wait_until(lambda: market.client.get_pace(1).seconds_left)
@@ -298,11 +288,7 @@ def test_a_complete_job_whose_last_checkpoint_overflows_is_no_success(script: Sc
     message = ValidationLossMessage(
         job=script.job_id, checkpoint=script.checkpoints[-1], steps=steps, loss=None, error=DIVERGED_MODEL
     )
-    script.publish(script.verifiers[0], message)
-    script.history.refresh()
-    assert not script.history.diverged  # One verifier's word is not enough.
-
-    script.publish(script.verifiers[1], message)
+    script.publish(script.verifier, message)
     script.history.refresh()
     with pytest.raises(DivergedError, match=f"{steps} of {steps} steps"):
         raise_if_failed(
@@ -310,12 +296,9 @@ def test_a_complete_job_whose_last_checkpoint_overflows_is_no_success(script: Sc
         )
 
 
-def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
-    for party in script.verifiers:
-        script.prove(party, 0)
-    script.vote(
-        script.verifiers[0], script.record(1, last=True), reason=Reason.from_error("its process keeps crashing")
-    )
+def test_a_job_that_fails_at_its_verifier_has_not_diverged(script: ScriptedJob) -> None:
+    script.prove(0)
+    script.explain(script.record(1, last=True), failure=Reason.from_error("its process keeps crashing"))
     script.history.refresh()
     assert not script.history.diverged
     assert script.history.failure == "its process keeps crashing"
@@ -326,8 +309,7 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: M
     script.record(2)
     script.record(2)
     for number, steps, loss in ((2, 0, 5), (3, 2, 3), (4, 4, 4)):
-        script.agree_on_loss(number, steps, loss)
-    script.validation(script.verifiers[2], 4, 4, 0)
+        script.validation(number, steps, loss)
     script.history.refresh()
     folder = tmp_path / "result"
     record = pull_result(script.history, folder, source=RunSources(model=base.name))
@@ -364,19 +346,18 @@ def test_no_best_checkpoint_is_claimed_without_reason(
     script.record(2)
     script.record(2)
     for index, loss in enumerate(losses):
-        script.agree_on_loss(index + 2, 2 * index, loss)
+        script.validation(index + 2, 2 * index, loss)
     script.history.refresh()
 
     assert pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name)).best_steps is None
 
 
-def test_a_job_that_ends_early_gets_the_best_checkpoint_on_which_its_verifiers_agree(
+def test_a_job_that_ends_early_gets_its_best_checkpoint(
     script: ScriptedJob, base: ModelSection, tmp_path: Path
 ) -> None:
     script.record(2)
     script.record(1, last=True)
-    script.agree_on_loss(3, 2, 3)
-    script.validation(script.verifiers[2], 4, 3, 0)
+    script.validation(3, 2, 3)
     script.history.refresh()
 
     record = pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name))
@@ -384,22 +365,24 @@ def test_a_job_that_ends_early_gets_the_best_checkpoint_on_which_its_verifiers_a
     assert record.validation_loss is None
 
 
+@pytest.mark.parametrize("is_lazy", [True, False])
 def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
-    script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
+    script: ScriptedJob, monkeypatch: pytest.MonkeyPatch, is_lazy: bool
 ) -> None:
-    history, (first, second, lazy) = script.history, script.verifiers
-    script.prove(first, 0)
-    script.prove(second, 1)
+    history, verifier = script.history, script.verifier
+    if not is_lazy:
+        script.prove(1)
     update = script.update(0, 5)
+    others_proof = make_proof(script.worker.account, update, AUDIT_KEY)
     forgeries = [
-        make_proof(first.account, update, AUDIT_KEY).model_copy(update={"verifier": lazy.account}),
-        make_proof(lazy.account, update, lazy.key),
-        make_proof(lazy.account, sign_message(lazy.key, update.message), AUDIT_KEY),
-        make_proof(lazy.account, script.update(0, 5, run="ee" * 32), AUDIT_KEY),
-        make_proof(script.worker.account, update, AUDIT_KEY),
+        others_proof,
+        others_proof.model_copy(update={"verifier": verifier.account}),
+        make_proof(verifier.account, update, verifier.key),
+        make_proof(verifier.account, sign_message(verifier.key, update.message), AUDIT_KEY),
+        make_proof(verifier.account, script.update(0, 5, run="ee" * 32), AUDIT_KEY),
     ]
     page = script.market.client.read_feed(script.job_id)
-    smuggled = [sign_message(lazy.key, proof) for proof in forgeries]
+    smuggled = [sign_message(verifier.key, proof) for proof in forgeries]
     # The first page is read just before the proofs and the last record arrive.
     pages = [replace(page, messages=[]), replace(page, messages=smuggled + page.messages)]
     monkeypatch.setattr(history.coordinator, "read_feed", lambda *_, **__: pages.pop(0))
@@ -407,30 +390,28 @@ def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
 
     history.refresh()
 
-    [warning] = describe_incidents(history)
-    assert f"Verifier {short_address(lazy.account)} has not proven audits" in warning
-    assert len(history.proofs) == 2
+    warning = f"Verifier {short_address(verifier.account)} has not proven audits"
+    assert (warning in " ".join(describe_incidents(history))) == is_lazy
+    assert len(history.proofs) == (0 if is_lazy else 1)
 
 
 def test_a_receipt_fails_after_any_change_of_its_proofs(
     script: ScriptedJob, base: ModelSection, tmp_path: Path
 ) -> None:
-    folder, (first, second, lazy) = tmp_path / "result", script.verifiers
-    script.prove(first, 0, 2)
-    script.prove(second, 1)
-    self_signed = sign_message(second.key, script.update(1, 5).message)
-    later = script.update(2, 5)
-    script.record(2)
-    script.record(1, last=True)
+    folder, verifier, worker = tmp_path / "result", script.verifier, script.worker
+    for cursor in (0, 2, None, 4):
+        if cursor is not None:
+            script.prove(cursor)
+        script.record(2 if cursor == 0 else 1, last=cursor == 4)
     script.history.refresh()
-    pull_result(script.history, folder, source=RunSources(model=base.name), record=3)
+    pull_result(script.history, folder, source=RunSources(model=base.name), record=5)
 
     text = " ".join(verify_result(folder, None).sentences)
-    assert text.count("has proven 1 of 1 owed audit.") == 2
-    assert f"{short_address(lazy.account)} has proven 0 of 1 owed audit, with 1 overdue. So false steps" in text
+    assert "has proven 2 of 3 owed audits, with 1 overdue. So false steps" in text
 
     receipt = read_receipt(folder)
     kept, proof = receipt.proofs
+    update, later = (open_proof(script.history.proofs[index][0]) for index in (1, 2))
 
     def forge(chain: Any = None, **changes: Any) -> str:
         receipt.model_copy(update=changes).write(folder)
@@ -438,22 +419,24 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
         return " ".join(verify_result(folder, chain).problems)
 
     for changed, problem in (
-        (proof.model_copy(update={"verifier": lazy.account}), "receipt.json is invalid"),
+        (proof.model_copy(update={"verifier": worker.account}), "receipt.json is invalid"),
         (proof.model_copy(update={"update": kept.update}), "is invalid"),
         (proof.model_copy(update={"signature": kept.signature}), "is invalid"),
         (proof.model_copy(update={"signature": None}), "states other audits"),
         (kept, "states other audits"),
-        (make_proof(second.account, later, AUDIT_KEY), "states other audits"),
-        (make_proof(second.account, self_signed, AUDIT_KEY), "states other audits"),
+        (make_proof(worker.account, update, AUDIT_KEY), "states other audits"),
+        (make_proof(verifier.account, later, AUDIT_KEY), "states other audits"),
+        (make_proof(verifier.account, sign_message(verifier.key, update.message), AUDIT_KEY), "states other audits"),
     ):
         assert problem in forge(proofs=(kept, changed))
-    assert "other verifiers" in forge(script.market.chain, threshold=1)
+    assert "states other audits" in forge(audits=None)
+    others = receipt.model_copy(update={"verifier": worker.account}).with_proofs(())
+    assert "another verifier" in forge(script.market.chain, **dict(others))
     assert "other settings" in forge(script.market.chain, allowed_workers=())
-    assert "does not follow" in forge(domain=replace(receipt.domain, market="0x" + "aB" * 20))
     for unreadable in (
-        {"verifiers": receipt.verifiers * 1000},
         {"domain": replace(receipt.domain, chain_id=-1)},
-        {"domain": replace(receipt.domain, market="")},
+        {"domain": replace(receipt.domain, court="")},
+        {"trusted_record": -1},
     ):
         with pytest.raises(ConfigError, match="is damaged"):
             forge(**unreadable)

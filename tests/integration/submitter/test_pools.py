@@ -33,7 +33,7 @@ from sentinel_market.protocol.pool import (
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.utils.amounts import brief_amount, format_amount
+from sentinel_market.utils.amounts import brief_amount, format_amount, show_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError, TransactionRejectedError
 from sentinel_market.utils.settings import load_settings
@@ -97,6 +97,8 @@ def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_ful
         assert "> WARNING: \\x1b[2Jforged\n> Data: rows.jsonl" in review
         assert "\nWARNING" not in review
         assert "trust the organizer for the data" in words(review)
+        assert "trust the job's verifier with the budget" in words(review)
+        assert f"Whoever stakes {show_amount(pool.terms.stake)}," in words(review)
         half = format_amount(pool.target // 2)
         assert "nothing was pledged" in sentinel("job", "pledge", "1", half, code=2)
         pledged = words(sentinel("job", "pledge", "1", half, "--yes"))
@@ -177,14 +179,12 @@ def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> Non
     organizer.client.open_pool(replace(quote, terms=greedy, pool=replace(quote.pool, min_pledge=UNIT)))
     with as_backer(organizer):
         review = words(sentinel("job", "pledge", "1"))
-    assert [
-        name for name in ("workers", "verifiers", "start fees", "storage fee") if f"for the {name} is" in review
-    ] == [
+    assert [name for name in ("workers", "verifier", "start fee", "storage fee") if f"for the {name} is" in review] == [
         "workers",
-        "start fees",
+        "start fee",
         "storage fee",
     ]
-    assert "fees of 1.00 TEST are never refunded" in review
+    assert "fee of 1.00 TEST is never refunded" in review
 
 
 def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Submitter) -> None:
@@ -196,7 +196,7 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
         list(organizer.client.job(1).follow(interval=0.1))
     assert organizer.post(quote).number == 2
     job = organizer.client.job(2).history().job
-    accept_job(job.id, [organizer.verifier])
+    accept_job(job.id, organizer.verifier)
     worker = organizer.worker
     worker.chain.market.claim_slot(job.id, 0, worker.account)
     unpaid = b"an update that no record has paid"
@@ -248,12 +248,12 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         assert "closes in" in client.pool(1).close_if_stalled()  # There is no job to check yet.
         sentinel("job", "pledge", "1", "5", "--yes")
     job = organizer.post(quote).history().job
-    accept_job(job.id, [organizer.verifier])
+    accept_job(job.id, organizer.verifier)
     organizer.worker.chain.market.claim_slot(job.id, 0, organizer.worker.account)
     with as_backer(organizer):
         assert "0 steps are noted" in words(sentinel("job", "close", "1"))
         assert "try again after" in words(sentinel("job", "close", "1", code=3))
-        close_round(job.id, [organizer.verifier], LeaseId(0, 1), 1)
+        close_round(job.id, organizer.verifier, LeaseId(0, 1), 1)
         market.net.advance_time(STALL_SECONDS)
         with Client() as client:
             assert "1 steps are noted" in client.pool(1).close_if_stalled()
@@ -271,16 +271,15 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
 
 def test_a_backer_gets_another_refund_when_held_pay_is_returned(organizer: Submitter) -> None:
     judge = organizer.add_verifier()
-    verifiers = (organizer.verifier.account,)
-    quote = organizer.quote(Options(**OPEN, steps=4, replicas=2, local_steps=1, verifiers=verifiers))
+    quote = organizer.quote(Options(**OPEN, steps=4, replicas=2, local_steps=1, verifier=organizer.verifier.account))
     organizer.client.open_pool(quote)
     with as_backer(organizer) as backer:
         sentinel("job", "pledge", "1", "5", "--yes")
     job_id = organizer.post(quote).history().job.id
     chain, verifier = organizer.market.chain, organizer.verifier
-    accept_job(job_id, [verifier])
+    accept_job(job_id, verifier)
     lease = organizer.worker.chain.market.claim_slot(job_id, 0, organizer.worker.account)
-    close_round(job_id, [verifier], lease, 1, last=True)
+    close_round(job_id, verifier, lease, 1, last=True)
     organizer.market.net.advance_time(MAX_CONTINUING_SECONDS)
 
     with as_backer(organizer):
@@ -296,7 +295,7 @@ def test_an_organizer_who_continues_at_its_own_cost_closes_the_pools_job(organiz
     quote = organizer.quote(Options(**OPEN))
     fill(organizer, quote)
     job = organizer.post(quote).history().job
-    accept_job(job.id, [organizer.verifier])
+    accept_job(job.id, organizer.verifier)
     second = organizer.client.quote_continuation(organizer.client.job(1).fetch_checkpoint())
     assert "job 1 is closed" in words(str(second))
     assert organizer.post(second).number == 2
@@ -335,7 +334,7 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
     job = organizer.client.post(quote).history().job
     organizer.client.close()
     shutil.rmtree(config)
-    market.wait_for_end(job.id)
+    market.wait_for_settlement(job.id)
 
     with as_backer(organizer):
         assert "sentinel job refund 1" in words(sentinel("job", "watch", "1"))

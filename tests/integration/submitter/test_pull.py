@@ -56,12 +56,13 @@ def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def follow(market: Market, job_id: str) -> JobHistory:
-    """Read a job while it runs, up to its last validation loss."""
+    """Read a job while it runs, up to its last validation loss and its last settlement."""
     history = JobHistory(market.chain, market.client, job_id)
 
     def is_done() -> bool:
         history.refresh()
-        return any(point.steps == history.job.terms.steps for point in history.validation)
+        is_evaluated = any(point.steps == history.job.terms.steps for point in history.validation)
+        return is_evaluated and history.job.is_settled
 
     market.wait_until(is_done)
     return history
@@ -70,11 +71,11 @@ def follow(market: Market, job_id: str) -> JobHistory:
 def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSection, tmp_path: Path) -> None:
     spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
     market.start_worker()
-    history = follow(market, market.post(spec, [verifier.party]))
+    history = follow(market, market.post(spec, verifier.party))
     assert list(training_losses(history)) == list(range(10))
     assert history.steps_seen == 10
     assert describe_incidents(history) == []
-    assert sorted(record for record, _ in history.votes) == list(range(1, history.job.rounds + 1))
+    assert sorted(history.notes) == list(range(2, history.job.rounds + 1))
 
     run = pull_result(history, folder, source=RunSources(model=base.name))
     receipt = read_receipt(folder)
@@ -96,7 +97,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     start, blobs = run.end, read_checkpoint_blobs(folder, spec, run.checkpoint)
     second = replace(spec, start=start, training=replace(spec.training, steps=2))
     pull_result(
-        follow(market, market.post(second, [verifier.party], blobs=blobs)),
+        follow(market, market.post(second, verifier.party, blobs=blobs)),
         tmp_path / "second",
         source=run.source,
     )
@@ -124,8 +125,8 @@ def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
 ) -> None:
     spec = make_spec(base, steps=3, stages=2, replicas=2, rounds=RoundsSection(steps=1, keep_history=True))
     verifier = market.party()
-    job_id = market.post(spec, [verifier])
-    accept_job(job_id, [verifier])
+    job_id = market.post(spec, verifier)
+    accept_job(job_id, verifier)
     for slot in range(4):
         market.start_worker(slot=slot)
 
@@ -152,7 +153,7 @@ def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
 def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base: ModelSection, tmp_path: Path) -> None:
     verifier, cheat = market.start_verifier(), market.start_worker(trainer=LateCheat)
     market.start_verifier()
-    job_id = market.post(make_spec(base, num_audits=0), [verifier.party])
+    job_id = market.post(make_spec(base, num_audits=0), verifier.party)
     market.wait_for_steps(job_id, 1)
     market.start_worker()
     history = follow(market, job_id)
@@ -204,9 +205,11 @@ def test_the_case_of_a_swarms_cheat_is_replayed_and_its_result_needs_no_history(
     verifier, _ = market.start_verifier(), market.start_worker()
     market.start_worker(trainer=LocalStepsCheat)
     spec = make_spec(base, steps=12, replicas=2, local_steps=2, audit="all", rounds=rounds)
-    history = follow(market, market.post(spec, [verifier.party]))
+    history = follow(market, market.post(spec, verifier.party))
     assert list(training_losses(history)) == [3, 5, 7, 9, 11]
-    assert describe_incidents(history)[1].startswith(("Update 5: A verifier refused", "Update 6: A verifier refused"))
+    assert describe_incidents(history)[1].startswith(
+        ("Update 5: The verifier refused", "Update 6: The verifier refused")
+    )
 
     (case,) = market.wait_until(lambda: market.cases(history.job.id))
     pull_evidence(market.chain, verifier.participant.coordinator, case.report, tmp_path / "evidence")

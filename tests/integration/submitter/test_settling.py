@@ -1,11 +1,13 @@
-"""What a submitter gets from a swarm whose pay is held. The chain is real, and the settlements are scripted."""
+"""What a submitter gets from a job whose pay is held. The chain is real, and the settlements are scripted."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -14,163 +16,343 @@ from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.market import GAP, Settlement
-from sentinel_market.protocol.messages import (
-    Message,
-    Reason,
-    SettlementMessage,
-    ValidationLossMessage,
-    VoteMessage,
-    sign_message,
-)
+from sentinel_market.protocol.market import GAP
+from sentinel_market.protocol.messages import Message, RoundMessage, UpdateMessage, ValidationLossMessage, sign_message
 from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.protocol.status import Status
-from sentinel_market.submitter import JobProgress, NoSuccessError, Options
+from sentinel_market.protocol.status import State, Status
+from sentinel_market.protocol.successor import derive_successor
+from sentinel_market.submitter import Client, JobHandle, JobProgress, NoSuccessError, Options, Quote
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.tune import train_on_network
 from sentinel_market.submitter.verify import verify_result
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.terminal import Terminal
-from testbed.jobs_on_chain import accept_job, close_round, make_report, settle_sample, slash
-from tests.integration.submitter.test_client import FUNDS, Submitter, sentinel
+from testbed.jobs_on_chain import accept_job, make_record, make_report, release_all, settle, slash
+from tests.integration.submitter.test_client import FUNDS, TUNE, Submitter, sentinel
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
+from tests.integration.submitter.test_history import CLAIM
+from tests.integration.submitter.test_pools import OPEN, fill, words
 from tests.unit.train.output.test_folder import forge_record
 
 pytestmark = pytest.mark.chain
 FOLDER = Path("model")
+PASSED, FAILED, _, DAMAGED = Outcome
+SWARM: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True}
+FALSE_UPDATE = "1 recorded update failed its replay"
 
 
-class EndedSwarm:
-    """A swarm with four held samples of one step each. `losses` are the validation losses after 0 to 4 steps."""
+class EndedJob:
+    """A job whose steps are all recorded and held. Step N is in record N + 2.
 
-    def __init__(self, sam: Submitter, losses: tuple[int, ...] = (9, 5, 6, 7, 8)) -> None:
+    Args:
+        losses: The validation losses after 0, 1, 2 and more steps.
+        left_out: The steps that the loss check has left out.
+    """
+
+    def __init__(
+        self,
+        sam: Submitter,
+        handle: JobHandle,
+        *,
+        losses: tuple[int, ...] = (9, 5, 6, 7, 8),
+        left_out: tuple[int, ...] = (),
+    ) -> None:
         self.sam = sam
-        self.quote = sam.quote(Options(steps=4, replicas=2, local_steps=1, keep_history=True))
-        self.handle = sam.post(self.quote)
-        self.id = self.handle.history().job.id
-        accept_job(self.id, [sam.verifier])
-        self.lease = sam.worker.chain.market.claim_slot(self.id, 0, sam.worker.account)
-        model = self.quote.spec.model
-        layout = StageLayout(model, 0, 1, get_parameter_specs(model, 0, 1))
-        for steps, loss in enumerate(losses):
+        self.handle = handle
+        self.id = handle.history().job.id
+        self.worker = sam.market.party()
+        spec = handle.history().spec
+        accept_job(self.id, sam.verifier)
+        self.lease = self.worker.chain.market.claim_slot(self.id, 0, self.worker.account)
+        layout = StageLayout(spec.model, 0, 1, get_parameter_specs(spec.model, 0, 1))
+        for steps in range(spec.training.steps + 1):
+            state = Checkpoint.initial(layout, seed=10 * handle.number + steps)
             with sam.market.connect(sam.verifier) as client:
-                for blob in with_manifest([Checkpoint.initial(layout, seed=steps).to_bytes()]):
+                for blob in with_manifest([state.to_bytes()]):
                     checkpoint = client.put_blob(self.id, blob)
-            changes = {"checkpoint": checkpoint, "roster": (self.lease, GAP), "cursors": (steps, 0), "last": steps == 4}
+            changes: dict[str, Any] = {"checkpoint": checkpoint, "last": steps == spec.training.steps}
+            if spec.is_swarm:
+                changes |= {"roster": (self.lease, GAP), "cursors": (steps, 0)}
             if not steps:
                 changes["work"] = ()
-            self.record = close_round(self.id, [sam.verifier], self.lease, 1, **changes)
-            self.publish(ValidationLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss))
+            record = make_record(sam.market.job(self.id), self.lease, min(steps, 1), **changes)
+            if steps in left_out:
+                update = self._publish_update(cursor=steps - 1)
+                record = replace(record, work=(replace(record.work[0], newest_update=update),))
+            self.publish(RoundMessage(job=self.id, record=record, left_out=(0,) if steps in left_out else ()))
+            sam.verifier.chain.market.close_round(record)
+            self.publish(ValidationLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=losses[steps]))
+        self._num_settled = 0
 
     def publish(self, message: Message) -> None:
         with self.sam.market.connect(self.sam.verifier) as client:
             client.post_message(self.id, sign_message(self.sam.verifier.key, message).envelope)
 
-    def vote(self, failure: Reason | None) -> None:
-        digest = bytes.fromhex(self.sam.market.chain.domain.record_digest(self.record))
-        signature = self.sam.verifier.key.sign(digest).hex()
-        self.publish(VoteMessage(job=self.id, record=self.record, signature=signature, failure=failure))
+    def _publish_update(self, *, cursor: int) -> str:
+        """Post the worker's update, from which the page learns its replica. Return its digest."""
+        with self.sam.market.connect(self.worker) as client:
+            update = UpdateMessage(
+                job=self.id,
+                worker=self.lease,
+                run=self.id,
+                replica=0,
+                cursor=cursor,
+                previous=self.id,
+                claim=CLAIM,
+                blob=client.put_blob(self.id, b"update"),
+                loss=1,
+                compute_ms=1,
+            )
+            signed = sign_message(self.worker.key, update)
+            client.post_message(self.id, signed.envelope)
+        return signed.digest
 
-    def settle(self, *outcomes: Outcome) -> None:
-        for number, outcome in enumerate(outcomes, start=1):
-            settle_sample(self.id, [self.sam.verifier], number, outcome)
+    def set_status(self, state: State, reason: str = "") -> None:
+        verifier = self.sam.verifier
+        with self.sam.market.connect(verifier) as client:
+            client.put_status(self.id, Status(role="verifier", account=verifier.account, state=state, reason=reason))
+
+    def settle(self, *outcomes: Outcome, steps: int = 1) -> None:
+        """Settle the next pay periods, each of `steps` steps."""
+        for outcome in outcomes:
+            first_round = self._num_settled + 3
+            settle(
+                self.id, self.sam.verifier, self.worker.account, outcome, steps=steps, first_merged_round=first_round
+            )
+            self._num_settled += steps
+
+    def slash(self) -> None:
+        verifier = self.sam.verifier
+        slash(make_report(self.id, verifier, self.lease), verifier, [self.sam.market.verifier()])
 
     def follow(self) -> Iterator[JobProgress]:
         """Yield a few reports, so that a wait for ever fails the test."""
         return islice(self.handle.follow(interval=0), 5)
 
 
-def run_job_command(name: str, *, exit_code: int = 0) -> str:
-    return " ".join(sentinel("job", name, "1", code=exit_code).split())
+def post_swarm(sam: Submitter, **options: Any) -> tuple[Quote, JobHandle]:
+    quote = sam.quote(Options(**SWARM | options))
+    return quote, sam.post(quote)
 
 
-def test_a_result_is_no_success_before_its_last_settlement_and_a_slash_brings_another_refund(sam: Submitter) -> None:
-    swarm = EndedSwarm(sam)
-    chain, price = sam.market.chain, swarm.quote.terms.price
+def end_pools_job(sam: Submitter, **script: Any) -> EndedJob:
+    """Return the first job of a pool whose budget is mostly the workers' pay, so that returned pay buys steps."""
+    sam.add_verifier()  # A pool's swarm needs a judge.
+    options = {"price": "0.5", "verifier": sam.verifier.account, "schedule": "linear", "warmup_steps": 0}
+    quote = sam.quote(Options(**SWARM | OPEN | options))
+    fill(sam, quote)
+    return EndedJob(sam, sam.post(quote), **script)
+
+
+def run_job_command(name: str, *arguments: str, job: int = 1, exit_code: int = 0) -> str:
+    return words(sentinel("job", name, str(job), *arguments, code=exit_code))
+
+
+def forge_receipt(sam: Submitter, **changes: Any) -> str:
+    """Change the result's receipt, and return its problems. The genuine receipt is then restored."""
+    receipt = read_receipt(FOLDER)
+    receipt.model_copy(update=changes).write(FOLDER)
+    forge_record(FOLDER)
+    problems = verify_result(FOLDER, sam.market.chain).problems
+    receipt.write(FOLDER)
+    forge_record(FOLDER)
+    return " ".join(problems)
+
+
+def test_a_result_has_no_verdict_before_its_last_settlement_and_a_slash_brings_another_refund(sam: Submitter) -> None:
+    quote, handle = post_swarm(sam)
+    swarm = EndedJob(sam, handle)
+    chain, price = sam.market.chain, quote.terms.price
     reports = swarm.follow()
     assert "Settling" in next(reports).wait
-    assert "not settled yet" in " ".join(swarm.handle.result("early").warnings)
+    assert "not settled yet" in " ".join(handle.result("early").warnings)
 
-    swarm.settle(Outcome.PASSED, Outcome.PASSED, Outcome.PASSED, Outcome.FAILED)
+    swarm.settle(PASSED, PASSED, PASSED, FAILED)
     (last,) = reports
-    assert last.verdict.state == "success"
+    assert last.verdict.state == "tainted"
     assert "is frozen" in " ".join(last.notes)
-    assert "not settled" not in " ".join(swarm.handle.result(FOLDER).warnings)
+    assert "not settled" not in " ".join(handle.result(FOLDER).warnings)
     receipt = read_receipt(FOLDER)
     books = receipt.statement.books
-    assert (books.released, books.frozen) == (chain.vault.get_account(sam.worker.account).balance, price)
-    assert books.verifiers == chain.vault.get_account(sam.verifier.account).balance
+    assert (books.released, books.frozen) == (chain.vault.get_account(swarm.worker.account).balance, price)
+    assert books.verifier == chain.vault.get_account(sam.verifier.account).balance
     assert sam.wallet() == FUNDS - books.budget + books.refunded
-    assert receipt.audits[0].owed == 3
+    assert (receipt.audits.owed, receipt.audits.overdue) == (3, 3)
     assert "job close 1` again" in run_job_command("close")
 
-    slash(make_report(swarm.id, sam.verifier, swarm.lease), sam.verifier, [sam.market.verifier()])
-    assert swarm.handle.close().refunded
-    final = swarm.handle.history().books
+    swarm.slash()
+    assert handle.close().refunded
+    final = handle.history().books
     assert (final.returned, final.frozen, final.unspent) == (price, 0, 0)
-    assert final.refunded == final.budget - swarm.handle.cost().total >= books.refunded + price
+    assert final.refunded == final.budget - handle.cost().total >= books.refunded + price
     for folder in (Path("early"), FOLDER):
-        assert "has moved on" in " ".join(verify_result(folder, chain).sentences)
+        sentences = " ".join(verify_result(folder, chain).sentences)
+        assert "has moved on" in sentences
+        assert f"By the chain, {FALSE_UPDATE} in job 1" in sentences
 
-    for statement, problem in (
-        (replace(receipt.statement, books=replace(books, budget=books.budget + 1)), "do not balance"),
-        (
-            replace(receipt.statement, books=replace(books, budget=books.budget + 1, unspent=books.unspent + 1)),
-            "the chain has other pay",
-        ),
-    ):
-        receipt.model_copy(update={"statement": statement}).write(FOLDER)
-        forge_record(FOLDER)
-        assert problem in " ".join(verify_result(FOLDER, chain).problems)
+    unbalanced = replace(books, budget=books.budget + 1)
+    richer = replace(unbalanced, unspent=books.unspent + 1)
+    assert "do not balance" in forge_receipt(sam, statement=replace(receipt.statement, books=unbalanced))
+    assert "the chain has other pay" in forge_receipt(sam, statement=replace(receipt.statement, books=richer))
+    for record in (6, 99):
+        assert "a trusted checkpoint" in forge_receipt(sam, trusted_record=record)
 
 
-def test_a_late_vote_of_damage_leads_to_the_best_checkpoint(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
-    swarm = EndedSwarm(sam)
-    for failure in (None, Reason(cause=Cause.DAMAGED), Reason.from_error("it takes that back")):
-        swarm.vote(failure)
-    swarm.settle(*[Outcome.PASSED] * 4)
-    monkeypatch.setattr(sam.client, "post", Mock(return_value=swarm.handle))
+def test_a_job_with_a_false_update_is_nowhere_a_plain_success(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    quote, handle = post_swarm(sam, keep_history=False)
+    EndedJob(sam, handle, losses=(9, 5, 6, 7, 8), left_out=(2, 4)).settle(PASSED, PASSED, FAILED, PASSED)
+    for method, result in (("quote", quote), ("require_startable", None), ("post", handle)):
+        monkeypatch.setattr(Client, method, Mock(return_value=result))
+
+    tuned = sentinel(*TUNE)
+
+    sam.market.wait_until(lambda: "left 2 recorded steps out" in run_job_command("show"), timeout=30)
+    texts = {
+        "tune": tuned,
+        "watch": run_job_command("watch"),
+        "watch --once": run_job_command("watch", "--once"),
+        "show": run_job_command("show"),
+        "pull": run_job_command("pull", "pulled"),
+        "verify": sentinel("model", "verify", str(FOLDER), "--chain"),
+        "run.json": " ".join(read_record(FOLDER).warnings),
+        "card": (FOLDER / "README.md").read_text(),
+        "a continued job": " ".join(handle.fetch_checkpoint().source.warnings),
+    }
+    for place, text in texts.items():
+        assert "a success" not in text, place
+        # The checkpoint after step 2 precedes the failed period too, but only the best one is kept.
+        for phrase in (FALSE_UPDATE, "left 2 recorded steps out", "after step 1.", "job pull 1 FOLDER --record 3`"):
+            assert phrase in words(text), place
+        assert "finished but tainted" in words(text) or place == "a continued job", place
+    assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["tainted"]
+    assert handle.fetch_checkpoint().start.steps == 4
+
+    trusted = " ".join(handle.result("trusted", record=3).warnings)
+    assert "from before its first failed pay period" in trusted
+    assert "may hold more false updates" not in trusted
+    assert "left" not in trusted
+    assert "NOT CHECKED: that its verifier" in " ".join(verify_result(Path("trusted"), sam.market.chain).sentences)
+
+    sam.coordinator.stop()
+    assert f"tainted, because {FALSE_UPDATE}" in run_job_command("show")
+
+
+def test_damage_without_held_steps_leads_to_the_best_checkpoint(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quote, handle = post_swarm(sam)
+    swarm = EndedJob(sam, handle)
+    settle(swarm.id, sam.verifier, swarm.worker.account, DAMAGED, steps=0)
+    release_all(swarm.id, sam.verifier)
+    monkeypatch.setattr(sam.client, "post", Mock(return_value=handle))
 
     with pytest.raises(NoSuccessError, match="damaged"):
-        train_on_network(sam.client, swarm.quote, FOLDER, terminal=Terminal())
+        train_on_network(sam.client, quote, FOLDER, terminal=Terminal())
 
-    sam.market.wait_until(lambda: "damaged" in run_job_command("show"))
+    sam.market.wait_until(lambda: "after step 1" in run_job_command("show"))
     for text in ((FOLDER / "README.md").read_text(), run_job_command("watch", exit_code=4), run_job_command("show")):
         assert "damaged" in text
         assert "after step 1" in text
     assert verify_result(FOLDER, sam.market.chain).confirmed_by_chain
-    assert swarm.handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == 1
+    assert handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == 1
 
 
 @pytest.mark.parametrize(("num_passed", "best_steps"), [(3, 2), (1, 0)])
 def test_cheap_weights_are_not_the_best_checkpoint_although_their_loss_is_lowest(
     sam: Submitter, num_passed: int, best_steps: int
 ) -> None:
-    swarm = EndedSwarm(sam, losses=(9, 8, 7, 6, 5))
-    swarm.settle(*[Outcome.PASSED] * num_passed, Outcome.DAMAGED)
+    _, handle = post_swarm(sam)
+    EndedJob(sam, handle, losses=(9, 8, 7, 6, 5)).settle(*[PASSED] * num_passed, DAMAGED)
 
-    assert swarm.handle.result(FOLDER).best_steps == best_steps
-    assert swarm.handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == best_steps
+    assert handle.result(FOLDER).best_steps == best_steps
+    assert handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == best_steps
 
 
-def test_nobody_waits_for_a_settlement_that_will_not_come(sam: Submitter) -> None:
-    swarm = EndedSwarm(sam)
-    swarm.settle(*[Outcome.PASSED] * 3)
+@pytest.mark.parametrize(("options", "patience"), [(SWARM, 86_400), ({"steps": 4}, 3600)], ids=["swarm", "single"])
+def test_nobody_waits_for_a_settlement_that_will_not_come(
+    sam: Submitter, options: dict[str, Any], patience: int
+) -> None:
+    job = EndedJob(sam, sam.post(sam.quote(Options(**options))))
+    job.settle(PASSED, steps=3)
 
     def assert_gives_up(reason: str) -> None:
         with pytest.raises(NoSuccessError, match=reason):
-            list(swarm.follow())
+            list(job.follow())
 
     sam.market.net.advance_time(600)
-    assert_gives_up("in contact")
+    assert_gives_up("out of contact")
 
-    with sam.market.connect(sam.verifier) as client:
-        client.put_status(swarm.id, Status(role="verifier", account=sam.verifier.account, state="working"))
-    assert len(list(swarm.follow())) == 5
-    sam.market.net.advance_time(20_000)
+    sam.market.net.advance_time(patience - 1200)
+    job.set_status("working")
+    assert len(list(job.follow())) == 5
+    sam.market.net.advance_time(1200)
     assert_gives_up("overdue")
 
-    settlement = Settlement(job=swarm.id, sample=4, worker=sam.worker.account, steps=1, outcome=Outcome.PENDING)
-    swarm.publish(SettlementMessage(job=swarm.id, settlement=settlement, signature=None, reason="its file is lost"))
-    assert "its file is lost" in " ".join(next(swarm.follow()).notes)
-    assert_gives_up("cannot replay")
+    job.set_status("refused", "its file is lost")
+    assert_gives_up(r"has given up \(its file is lost\)")
+    sam.market.net.remove(sam.verifier)
+    assert_gives_up("has removed its verifier")
+
+
+def test_a_single_replica_waits_quietly_for_its_last_settlement_and_gets_its_final_refund(sam: Submitter) -> None:
+    job = EndedJob(sam, sam.post(sam.quote(Options(steps=4))))
+    reports = job.follow()
+    waiting = next(reports)
+    assert (waiting.verdict.state, waiting.wait) == ("settling", None)
+
+    release_all(job.id, sam.verifier)
+
+    assert [report.verdict.state for report in reports] == ["success"]
+    assert sam.market.job(job.id).refunded
+    assert sam.wallet() == FUNDS - job.handle.cost().total
+
+
+def test_a_pool_whose_steps_were_all_recorded_goes_on_from_before_the_false_ones(sam: Submitter) -> None:
+    """One account has sent three false updates, which have even lowered the loss."""
+    first = end_pools_job(sam, losses=(9, 8, 7, 6, 5))
+    first.settle(PASSED)
+    first.settle(FAILED, steps=3)
+    assert "try again once a slash" in run_job_command("continue", "--dry-run", exit_code=2)
+    first.slash()
+    assert "job continue 1` until" in run_job_command("show")
+
+    pool = sam.client.pool(1)
+    plan = pool.plan_successor()
+
+    history = first.handle.history()
+    assert plan.spec == derive_successor(history.spec, history.spec, history.records[2], steps=plan.terms.steps)
+    assert plan.spec.start.steps == 1
+    second = EndedJob(sam, pool.post_successor(plan, wait=False))
+    release_all(second.id, sam.verifier)
+    warnings = " ".join(second.handle.result(FOLDER).warnings)
+    assert "only steps of job 1 from before its first failed pay period" in warnings
+    assert second.handle.history().verdict.state == read_receipt(FOLDER).verdict.state == "success"
+    assert "tainted" not in run_job_command("show", job=2)
+
+
+def test_a_successor_that_goes_on_after_a_false_update_is_tainted_too(sam: Submitter) -> None:
+    first = end_pools_job(sam, losses=(9, 8, 7, 6, 5))
+    first.settle(PASSED, PASSED, PASSED, FAILED)
+    first.slash()
+    chain = sam.market.chain
+    sam.market.net.chain.fund(chain.network, gas=[], amounts={sam.client.pool(1).read().account: FUNDS // 10})
+    pool = sam.client.pool(1)
+    assert pool.plan_successor(best=True).spec.start.steps == 3
+    plan = pool.plan_successor()
+    assert plan.spec.start.steps == 4
+    assert "the run stays tainted" in str(plan)
+    second = EndedJob(sam, pool.post_successor(plan, wait=False))
+    release_all(second.id, sam.verifier)
+
+    pulled = run_job_command("pull", str(FOLDER), job=2)
+
+    card = (FOLDER / "README.md").read_text()
+    verified = words(sentinel("model", "verify", str(FOLDER), "--chain"))
+    for text in (pulled, card, verified, run_job_command("watch", job=2), run_job_command("show", job=2)):
+        assert f"finished but tainted, because {FALSE_UPDATE} earlier in its run" in text
+        assert "a success" not in text
+        assert "job pull 1 FOLDER --record 5`" in text or "`sentinel job show 1` names" in text
+
+    read_receipt(FOLDER).model_copy(update={"predecessors": ()}).write(FOLDER)
+    forge_record(FOLDER)
+    assert f"By the chain, {FALSE_UPDATE} in job 1" in " ".join(verify_result(FOLDER, chain).sentences)

@@ -63,7 +63,7 @@ def refusal(*arguments: str, code: int = 2) -> str:
 def accept_first_job(organizer: Submitter, **options: Any) -> None:
     quote = organizer.quote(Options(**RECIPE | options, steps=40, learning_rate=0.01))
     fill(organizer, quote)
-    accept_job(organizer.post(quote).history().job.id, [organizer.verifier])
+    accept_job(organizer.post(quote).history().job.id, organizer.verifier)
 
 
 def test_only_the_organizer_continues_and_only_the_same_run_and_only_in_time(organizer: Submitter) -> None:
@@ -101,10 +101,10 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
     assert f"network approve 1 --verifier {other.account}" in refusal("--verifier", other.account)
     assert "owner" in refusal("--verifier", other.account, "--approval", "11" * 65, code=3)
     with pytest.raises(ConfigError, match="owner"):
-        organizer.client.pool(1).approve(verifiers=[other.account])
+        organizer.client.pool(1).approve(verifier=other.account)
     with as_owner(organizer), Client() as owner:
         shown = sentinel("network", "approve", "1", "--verifier", other.account, "--yes")
-        signature = owner.pool(1).approve(verifiers=[other.account])
+        signature = owner.pool(1).approve(verifier=other.account)
     assert signature in shown
     assert organizer.verifier.account in shown
     digest = sentinel("network", "approve", "1", "--verifier", other.account, "--dry-run").split("0x")[-1]
@@ -118,9 +118,9 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
     successor = read_pool(organizer).jobs[1]
     spec = organizer.client.coordinator.get_job_file(successor)
     assert spec is not None
-    assert (spec.training.learning_rate, successor.terms.verifiers) == (0.005, (other.account,))
+    assert (spec.training.learning_rate, successor.terms.verifier) == (0.005, other.account)
 
-    accept_job(successor.id, [other])
+    accept_job(successor.id, other)
     line = forget_network(organizer)
     assert "sentinel job close 2" in words(sentinel("job", "close", "1", "--network", line))
     organizer.client.job(2).close()
@@ -136,7 +136,7 @@ def start_run(organizer: Submitter, **options: Any) -> tuple[Job, Program]:
     # A model that has learnt all of its data would fail the loss check by chance.
     paragraphs = (Path(__file__).parents[3] / "LICENSE").read_text().split("\n\n")
     write_rows(Path("rows.jsonl"), [{"text": words(paragraph)} for paragraph in paragraphs])
-    quote = organizer.quote(Options(**RECIPE | SWARM | options, seq_len=32, verifiers=[organizer.verifier.account]))
+    quote = organizer.quote(Options(**RECIPE | SWARM | options, seq_len=32, verifier=organizer.verifier.account))
     verifier = market.start_verifier(organizer.verifier)
     market.start_worker(organizer.worker)
     organizer.client.open_pool(quote)
@@ -203,7 +203,7 @@ def check_money(organizer: Submitter, *other_verifiers: str) -> None:
     assert pay + held + fees + refunds == pool.target
     assert organizer.wallet() == FUNDS
     books = organizer.client.pool(1).books()
-    assert (books.released + books.verifiers, books.refunded, books.budget) == (pay, refunds, pool.target)
+    assert (books.released + books.verifier, books.refunded, books.budget) == (pay, refunds, pool.target)
     assert bool(held) == bool(books.held + books.frozen)
 
 
@@ -229,7 +229,7 @@ def test_a_run_that_its_rate_has_damaged_finishes_from_a_healthy_checkpoint(orga
 @pytest.mark.live
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_run_that_loses_its_only_verifier_finishes_with_another(organizer: Submitter) -> None:
+def test_a_run_that_loses_its_verifier_finishes_with_another(organizer: Submitter) -> None:
     market = organizer.market
     spare = market.verifier()
     job, verifier = start_run(organizer, steps=40, save_steps=8)

@@ -21,24 +21,24 @@ class ChaosJob:
     stages: int
     replicas: int = 1
     workers: tuple[str, ...]
-    verifiers: tuple[str, ...]
+    verifier: str
     always: tuple[tuple[str, str], ...]
 
 
 JOBS: Final = {
     # The operator's uplink is down, while its own verifier still reaches the coordinator.
-    "single": ChaosJob(stages=1, workers=WORKERS[:1], verifiers=VERIFIERS[:1], always=(("partition", "operator"),)),
-    "pipeline": ChaosJob(stages=2, workers=WORKERS, verifiers=VERIFIERS[2:], always=(("kill", "worker"),)),
+    "single": ChaosJob(stages=1, workers=WORKERS[:1], verifier=VERIFIERS[0], always=(("partition", "operator"),)),
+    "pipeline": ChaosJob(stages=2, workers=WORKERS, verifier=VERIFIERS[2], always=(("kill", "worker"),)),
     # The second worker can take over.
-    "three_verifiers": ChaosJob(
-        stages=1, workers=WORKERS, verifiers=VERIFIERS, always=(("kill", "verifier"), ("partition", "operator"))
+    "spare_worker": ChaosJob(
+        stages=1, workers=WORKERS, verifier=VERIFIERS[2], always=(("kill", "verifier"), ("partition", "operator"))
     ),
-    # Its only verifier signs every record, and audits after it.
+    # Its verifier audits after each record.
     "swarm": ChaosJob(
         stages=1,
         replicas=2,
         workers=WORKERS,
-        verifiers=VERIFIERS[2:],
+        verifier=VERIFIERS[2],
         always=(("kill", "verifier"), ("full disk", "verifier"), ("kill", "operator")),
     ),
 }
@@ -49,7 +49,7 @@ class Disturbance:
     """One fault of one machine.
 
     Attributes:
-        victim: Modulo their number, an index into the job's verifiers, or into the workers that hold its slots.
+        victim: Modulo their number, an index into the workers that hold the job's slots.
         delay: The seconds between a round record and the fault.
         seconds: Its least duration. A fault that stalls the job lasts until the stall is shown.
         clock_offset: The error of a wrong clock in seconds. An access token allows for 15 minutes.

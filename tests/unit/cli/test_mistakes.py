@@ -135,7 +135,7 @@ def test_a_removed_flag_points_to_trl(sentinel: CommandLine, line: str) -> None:
 
 
 def test_no_name_has_two_meanings() -> None:
-    assert not REMOVED & {*get_options(Options), *SYNONYMS}
+    assert not REMOVED.keys() & {*get_options(Options), *SYNONYMS}
 
 
 @pytest.mark.slow

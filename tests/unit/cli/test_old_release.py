@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.submitter import JobHandle
+from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import UserError
@@ -31,6 +32,12 @@ def test_an_old_receipt_is_refused(files: Path, command: str) -> None:
     (home / "network.json").touch()  # A local run would need no receipt.
     error = CommandLine(home).json(*command.split(), files / "result", code=2)["error"]
     assert "receipt.json is from release 0.29" in error["message"]
+
+
+def test_a_receipt_of_the_previous_protocol_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "receipt.json").write_text('{"spec": {"version": 34}, "verifiers": [], "threshold": 1}')
+    with pytest.raises(UserError, match="this release cannot check it"):
+        read_receipt(tmp_path)
 
 
 def test_an_old_job_is_refused_only_when_it_is_named(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,6 @@ from sentinel_market.coordinator.services.authorization import Authorizer
 from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.network.transport.api import AccessToken
-from sentinel_market.protocol.messages import AuditMessage
 from testbed.small_job import DIGEST, WORKER, make_spec, make_terms, make_update
 
 
@@ -57,14 +56,3 @@ def test_a_banned_account_cannot_list_a_worker(chain: Mock) -> None:
 
     with pytest.raises(HTTPException, match="403"):
         asyncio.run(authorizer.require_listed_role(token, ["worker"]))
-
-
-def test_a_proof_belongs_to_its_verifier_even_if_another_has_the_same_hot_key(chain: Mock) -> None:
-    job = Mock(id=DIGEST, terms=make_terms(make_spec(), verifiers=("other", "prover")))
-    chain.list_verifiers.return_value = job.terms.verifiers
-    chain.get_hot_key.return_value = "key"
-    signed = Mock(message=Mock(AuditMessage, job=DIGEST, kind="audit", verifier="prover"), signer="key")
-
-    author = asyncio.run(Authorizer(chain, Mock()).require_author(job, signed, sender=Party(Role.VERIFIER, "other")))
-
-    assert author == Party(Role.VERIFIER, "prover")

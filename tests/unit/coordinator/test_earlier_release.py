@@ -7,7 +7,6 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -18,20 +17,17 @@ _ADD_REWARDS = """
     UPDATE messages SET text = replace(text, '"compute_ms"', '"metrics":[["reward",1]],"compute_ms"')
     WHERE kind = 'update'
 """
-_ADD_FALSE_QUESTION = """
-    UPDATE messages SET text = replace(text, '"drops":[]', '"drops":[{"cause":"false_question","details":""}]')
-    WHERE position = (SELECT min(position) FROM messages WHERE kind = 'vote')
-"""
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """The archive's database. Its updates have rewards, and one of its four votes has a cause of GRPO."""
+    """The archive's database. Its updates have rewards, and its job has a report without a finding."""
     shutil.unpack_archive(ARCHIVE, tmp_path)
     file = tmp_path / "coordinator.sqlite3"
     with closing(sqlite3.connect(file, isolation_level=None)) as connection:
         connection.execute(_ADD_REWARDS)
-        connection.execute(_ADD_FALSE_QUESTION)
+        connection.execute("UPDATE messages SET kind = 'report' WHERE kind = 'vote'")
+        connection.execute("UPDATE jobs SET reported_at = 1")
         connection.execute("UPDATE messages SET blob = digest WHERE kind = 'update'")  # No update is released yet.
     return file
 
@@ -47,12 +43,10 @@ def select(file: Path, query: str) -> list[str]:
         return [value for (value,) in connection.execute(query)]
 
 
-def test_its_validation_losses_are_read(database: Database, file: Path) -> None:
+def test_its_validation_losses_are_read(database: Database) -> None:
     (job_id,) = database.jobs.list_ids()
-    verifiers = select(file, "SELECT DISTINCT party FROM messages WHERE kind = 'validation_loss'")
-    job = Mock(id=job_id, terms=Mock(verifiers=verifiers, threshold=1))
 
-    points = database.progress.list_validation_points(job, limit=10)
+    points = database.progress.list_validation_points(job_id, limit=10)
 
     assert [(point.steps, point.loss) for point in points] == [(0, 6.217153), (4, 5.600388), (8, 5.519845)]
 
@@ -64,10 +58,14 @@ def test_its_updates_are_read(database: Database, file: Path) -> None:
     assert len(database.messages.list_updates(job_id, digests)) == 4
 
 
-def test_a_vote_with_an_unknown_cause_is_skipped(database: Database) -> None:
-    (job_id,) = database.jobs.list_ids()
+def test_its_reports_are_not_listed(database: Database) -> None:
+    assert database.jobs.list_reported() == []
+    assert database.progress.list_reports() == []
 
-    assert len(database.progress.list_newest_votes(job_id, recorded_steps=8)) == 3
+
+def test_its_event_index_is_built_again(database: Database, file: Path) -> None:
+    assert select(file, "SELECT state FROM index_jobs") == []
+    assert select(file, "SELECT deployment FROM index_head") == []
 
 
 def test_its_listings_are_read(database: Database, file: Path) -> None:

@@ -24,75 +24,75 @@ from sentinel_market.protocol.costs.storage import (
     plan_storage,
 )
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.protocol.market import Report, RoundRecord, Settlement, Work
+from sentinel_market.protocol.market import MAX_SLOTS, LeaseId, Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
     MAX_EMA_POINTS,
-    AllClearMessage,
+    MAX_FINDINGS,
     EmaHistory,
-    FindingMessage,
+    Finding,
     Reason,
-    RecordedStep,
     ReplayProof,
     ReportMessage,
+    RoundMessage,
     RulingMessage,
-    SettlementMessage,
-    VoteMessage,
     encode_ema_value,
     sign_message,
 )
-from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.verification.proofs import make_proof
-from testbed.small_job import DIGEST, WORKER, make_spec, make_terms, make_update
+from testbed.small_job import DIGEST, make_spec, make_terms, make_update
 
 SETTINGS = CoordinatorSettings(directory=Path())
 ADDRESS = "0x" + "a" * 40
 SENTENCE = '"' * 1000
 
 
-def test_the_largest_message_of_each_kind_fits() -> None:
-    terms = make_terms(make_spec(stages=2, replicas=8, steps=5000))
+@pytest.mark.parametrize(("stages", "replicas"), [(1, 1), (2, 8), (1, 176)])
+def test_the_largest_message_of_each_kind_fits(stages: int, replicas: int) -> None:
+    terms = make_terms(make_spec(stages=stages, replicas=replicas, steps=5000))
+    num_slots = stages * replicas
+    leases = (LeaseId(MAX_SLOTS - 1, 2**32 - 1),) * num_slots
     record = RoundRecord(
         job=DIGEST,
         parent=DIGEST,
-        work=(Work(**vars(WORKER), steps=5000, newest_update=DIGEST),) * 16,
+        work=tuple(Work(**vars(lease), steps=2**32 - 1, newest_update=DIGEST) for lease in leases),
         checkpoint=DIGEST,
-        roster=(WORKER,) * 16,
-        cursors=(5000,) * 8,
-        dropped=(WORKER,) * 16,
+        roster=leases,
+        cursors=(2**32 - 1,) * replicas,
+        dropped=leases,
+        faulty=leases,
         last=False,
     )
-    step = {"job": DIGEST, "accused": WORKER, "run": DIGEST, "replica": 255, "cursor": 10**6}
     lowest = encode_ema_value(-1e30)
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_EMA_POINTS
-    ema = EmaHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, points=points)
-    report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
+    ema = EmaHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, is_logarithm=False, points=points)
+    finding = Finding(
+        accused=leases[0],
+        replica=2**16 - 1,
+        cursor=2**32 - 1,
+        trigger=max(Trigger, key=len),
+        details=SENTENCE,
+        reason=SENTENCE,
+        ema=ema,
+    )
+    reason = Reason(cause=max(Cause, key=len), details=SENTENCE)
+    report = Report(job=DIGEST, accused=leases[0], key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
     update = make_update(2**32 - 1, 2**53 - 1).model_copy(update={"audit_key": ADDRESS, "grad_norm": 2**53 - 1})
     key = SigningKey(b"k" * 32)
-    recorded = RecordedStep(message=sign_message(key, update).envelope, tensors=DIGEST, round=10**9, sample=10**9)
-    settlement = Settlement(job=DIGEST, sample=10**9, worker=ADDRESS, steps=2**48 - 1, outcome=Outcome.FAILED)
     messages = [
-        SettlementMessage(job=DIGEST, settlement=settlement, signature="0" * 130, reason=SENTENCE),
         update,
         make_proof(ADDRESS, sign_message(key, update), key),
-        AllClearMessage(job=DIGEST, parent=DIGEST, cursors=(2**32 - 1,) * 8),
-        VoteMessage(
+        RoundMessage(
             job=DIGEST,
             record=record,
-            signature="0" * 130,
-            drops=(Reason(cause=Cause.QUALIFYING_STEP, details=SENTENCE),) * 17,
+            flagged=(MAX_SLOTS - 1,) * replicas,
+            left_out=(MAX_SLOTS - 1,) * replicas,
+            drops=(reason,) * num_slots,
+            findings=(finding,) * min(num_slots, MAX_FINDINGS),
+            failure=reason,
             ema=(ema.model_copy(update={"points": points[:1]}),) * MAX_EMA_POINTS,
         ),
-        FindingMessage(
-            **step,
-            trigger=Trigger.RANDOM_AUDIT,
-            details=SENTENCE,
-            reason=SENTENCE,
-            evidence=DIGEST,
-            ema=ema,
-            recorded=recorded,
-        ),
-        ReportMessage(job=DIGEST, report=report, signature="0" * 130),
+        ReportMessage(job=DIGEST, report=report, signature="0" * 130, finding=finding),
         RulingMessage(
             job=DIGEST,
             case=DIGEST,
@@ -110,8 +110,8 @@ def test_the_largest_message_of_each_kind_fits() -> None:
 @pytest.mark.parametrize("with_file", [True, False])
 def test_the_limits_of_all_present_parties_fit_in_the_operators_cap(with_file: bool) -> None:
     spec = make_spec(stages=2, replicas=88, steps=1_000_000, batch_size=4096)
-    terms = make_terms(spec, verifiers=("0x",) * 3)
-    counts = {Role.SUBMITTER: 1, Role.VERIFIER: 3, Role.WORKER: 176 + 3}
+    terms = make_terms(spec)
+    counts = {Role.SUBMITTER: 1, Role.VERIFIER: 1, Role.WORKER: 176 + 3}
     total = Usage(0, 0)
     for role, count in counts.items():
         limits = compute_storage_limits(role, terms, spec if with_file else None, settings=SETTINGS, is_accepted=True)
@@ -134,8 +134,8 @@ def make_70b_spec(*, steps: int, stages: int = 1, bits: int = 8, keep_history: b
 @pytest.mark.parametrize(("stages", "bits"), [(1, 8), (2, 8), (2, 4)])
 def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int) -> None:
     spec = make_70b_spec(steps=steps, stages=stages, bits=bits)
-    terms, plan = make_terms(spec, verifiers=("0x",) * 3), plan_storage(spec)
-    assert find_storage_excess(spec, 3, SETTINGS.caps) is None
+    terms, plan = make_terms(spec), plan_storage(spec)
+    assert find_storage_excess(spec, SETTINGS.caps) is None
     assert (
         compute_storage_limits(Role.VERIFIER, terms, spec, settings=SETTINGS, is_accepted=True).party == plan.verifier
     )
@@ -160,13 +160,13 @@ def test_saved_checkpoints_are_planned_and_paid_for_30_days() -> None:
     saving = replace(plain, training=replace(plain.training, save_steps=600))
     size = 10 * checkpoint_bytes(plain)
     assert plan_storage(saving).verifier.size - plan_storage(plain).verifier.size == size
-    assert storage_fee(saving, 1, 0, 10**9) - storage_fee(plain, 1, 0, 10**9) >= 30 * size
+    assert storage_fee(saving, 0, 10**9) - storage_fee(plain, 0, 10**9) >= 30 * size
 
 
 def test_only_a_kept_history_makes_the_plan_grow_with_the_steps() -> None:
     def growth(*, keep_history: bool) -> float:
         short, long = (plan_storage(make_70b_spec(steps=steps, keep_history=keep_history)) for steps in (600, 6000))
-        return long.total(1).size / short.total(1).size
+        return long.total.size / short.total.size
 
     assert growth(keep_history=False) < 1.01
     assert growth(keep_history=True) > 5

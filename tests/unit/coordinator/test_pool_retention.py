@@ -22,6 +22,7 @@ def test_a_pool_with_held_pay_keeps_its_inputs_for_a_successor(is_pool: bool, da
 @pytest.mark.parametrize(("days", "has_expired"), [(79, False), (80, True)])
 def test_the_feed_of_an_earlier_job_stays_as_long_as_that_of_the_last(days: int, has_expired: bool) -> None:
     pool = Mock(last_accepted=Mock(retained_from=50 * 86_400))
-    jobs = JobService(Mock(get_pool=AsyncMock(return_value=pool), slashable_period=0), Mock(), Mock(), Mock())
+    job = Mock(time=days * 86_400, retained_from=0)
+    chain = Mock(get_pool=AsyncMock(return_value=pool), get_job=AsyncMock(return_value=job), slashable_period=0)
 
-    assert asyncio.run(jobs.has_expired(Mock(time=days * 86_400, retained_from=0))) == has_expired
+    assert asyncio.run(JobService(chain, Mock(), Mock(), Mock()).has_expired(job)) == has_expired

@@ -10,11 +10,13 @@ from lab.attacks.cheat import Cheat
 from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
 from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
+from lab.bench.cheats import CHEATS, CONTROLS, measure_pay
 from lab.bench.skipping import STRATEGIES, measure_earnings
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.verification.ema_check import run_ema_check
+from sentinel_market.verification.periods import add_update
 from testbed.workloads import Workload, sampling_spec, tiny_workload
 from tests.unit.support import corpus, make_config
 
@@ -72,3 +74,19 @@ def test_skipping_work_earns_less_than_honest_work_without_any_slash(spec: JobSp
 def test_skipping_the_last_step_of_each_round_would_pay_if_the_earlier_steps_were_paid() -> None:
     earnings = measure_earnings(SHORT_JOB, STRATEGIES["last of each round"], num_trials=200)
     assert earnings.paid < earnings.computed < earnings.paid + earnings.before_false
+
+
+@pytest.mark.parametrize(
+    ("control", "num_jobs"),
+    [
+        pytest.param("one draw for each stage", 40, marks=pytest.mark.slow),
+        pytest.param("shared tickets", 2000, marks=pytest.mark.soak),
+    ],
+)
+def test_a_cheat_that_exploits_a_wrong_draw_gains_nothing_from_the_products(control: str, num_jobs: int) -> None:
+    name, wrong_draw = CONTROLS[control]
+
+    pay, error = measure_pay(CHEATS[name], add_update, num_jobs)
+    assert pay < 1 + 3 * error
+    pay, error = measure_pay(CHEATS[name], wrong_draw, num_jobs)
+    assert pay > 1 + 3 * error

@@ -16,6 +16,7 @@ SHARED_MODULES = {
     "local_rounds",
     "paper_figure",
     "paper_jobs",
+    "pay_periods",
     "peft_loop",
     "programs",
 }

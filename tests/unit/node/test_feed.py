@@ -21,7 +21,7 @@ def test_the_first_message_of_the_workers_own_key_counts_until_a_record_passes_i
     job, updates = start_job(), []
     job.train(change=updates.append, settle=False)
     (update,), lease = updates, job.chain.get_lease(JOB, FIRST)
-    feed = Feed(job.parties[0].coordinator, JOB)
+    feed = Feed(job.party.coordinator, JOB)
 
     def find_compute_ms() -> int | None:
         feed.poll()
@@ -51,7 +51,7 @@ def test_a_message_that_names_another_replica_hides_none(start_job: StartJob, ha
     (update,), lease = updates, job.chain.get_lease(JOB, FIRST)
     job.post(job.workers[FIRST], update.model_copy(update={"replica": 1}))
     signed = job.post(job.workers[FIRST], update)
-    feed = Feed(job.parties[0].coordinator, JOB)
+    feed = Feed(job.party.coordinator, JOB)
 
     feed.forget_recorded([0, int(has_seen_record)])
     feed.poll()
@@ -82,21 +82,9 @@ def test_a_roster_that_names_nobody_is_refused(start_job: StartJob) -> None:
         poll_job(job.chain, JOB, job.spec, previous=None)
 
 
-def test_a_new_hot_key_counts_after_a_minute_and_a_removal_at_once(post_job: StartJob) -> None:
-    job = post_job()
-    snapshot, (old,) = job.snapshot, job.parties
-    new = job.add_participant(old.account)
-    job.clock.advance(60)
-    snapshot = poll_job(job.chain, JOB, job.spec, previous=snapshot)
-    assert [snapshot.is_verifier(key) for key in (old.key.address, new.key.address, old.account)] == [False, True, True]
-
-    job.chain.admitted.clear()
-    assert not poll_job(job.chain, JOB, job.spec, previous=snapshot).is_verifier(new.key.address)
-
-
 def test_a_presence_is_current_for_half_a_contact_period_and_not_after_a_failure(post_job: StartJob) -> None:
     job = post_job()
-    presence = Presence(job.parties[0], JOB, "verifier")
+    presence = Presence(job.party, JOB, "verifier")
     presence.set("working")
     assert not presence.is_current
     presence.renew()
@@ -148,6 +136,6 @@ def test_losing_the_messages_of_earlier_steps_shifts_no_blame(
     for _ in range(3):
         job.train()
     job.train(change=lambda message: message if message.worker == FIRST else None)
-    assert job.verifiers[0].session.feed.has_overflowed(job.chain.get_lease(JOB, FIRST), 0)
+    assert job.verifier.session.feed.has_overflowed(job.chain.get_lease(JOB, FIRST), 0)
     job.wait_for_record()
     assert job.dropped == {LeaseId(1, 1)}

@@ -67,7 +67,7 @@ def test_a_verifier_waits_for_its_disk_and_then_goes_on(
         table.advance_for(1, at_once)
         return table._entries[JOB].status[0]
 
-    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
+    with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:
         table.refresh(1)
         monkeypatch.setattr("verifier.jobs.table.inspect_job", fault)
         assert [try_again() for _ in range(3)] == ["checking"] * 3
@@ -140,7 +140,7 @@ def test_a_crash_beside_a_full_disk_is_no_reason_to_end_the_job(
     monkeypatch.setattr("verifier.jobs.loop.require_working_devices", require_working_devices)
     monkeypatch.setattr("sentinel_market.node.job_process._probe_devices", Mock())
     monkeypatch.setattr("tempfile.TemporaryFile", fail_with(errno.ENOSPC))
-    job.verifiers[0].stages[0].run_microbatches = Mock(side_effect=ProcessFailedError("its process has crashed"))
+    job.verifier.stages[0].run_microbatches = Mock(side_effect=ProcessFailedError("its process has crashed"))
     with pytest.raises(RecoverableError):
         job.train()
     assert not job.chain.get_job().has_ended
@@ -149,7 +149,7 @@ def test_a_crash_beside_a_full_disk_is_no_reason_to_end_the_job(
 @pytest.mark.usefixtures("toy_model")
 def test_a_verifier_does_not_go_on_in_memory_after_a_failed_write(start_job: StartJob) -> None:
     job = start_job(audit="all")
-    job.verifiers[0].stages[0].run_microbatches = Mock(side_effect=DiskError("it is full"))
+    job.verifier.stages[0].run_microbatches = Mock(side_effect=DiskError("it is full"))
     with pytest.raises(DiskError):
         job.train()
 
@@ -181,13 +181,13 @@ def test_a_full_log_gives_no_traceback(monkeypatch: pytest.MonkeyPatch, capsys: 
 )
 def test_published_text_names_no_local_path(post_job: StartJob, reason: str, public: str | None) -> None:
     job = post_job()
-    send_status(job.parties[0], JOB, "verifier", "refused", reason)
-    assert read_reason(job, job.parties[0]) == (public or reason)
+    send_status(job.party, JOB, "verifier", "refused", reason)
+    assert read_reason(job, job.party) == (public or reason)
 
 
 def test_the_files_of_an_ended_job_are_deleted_although_its_submitter_takes_no_refund(start_job: StartJob) -> None:
     job = start_job()
-    verifier = job.parties[0]
+    verifier = job.party
     job.chain.list_jobs = lambda **_: [JOB]
 
     def has_files() -> bool:

@@ -11,8 +11,8 @@ import pytest
 
 from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.watcher import ChainWatcher
-from sentinel_market.node.session import JobSession
-from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC
+from sentinel_market.node.session import _QUIET_POLLS, JobSession
+from sentinel_market.protocol.messages import EMPTY_TOPIC, ROUNDS_TOPIC
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, StartJob
 
@@ -35,7 +35,7 @@ def test_a_hint_that_arrives_with_a_new_topic_is_not_lost(start_job: StartJob) -
     poll = threading.Thread(target=session._poll_chain, daemon=True)
     poll.start()
     hint_at(session, job.chain.confirmed_block())
-    session.follow(VERDICTS_TOPIC)
+    session.follow(ROUNDS_TOPIC)
     poll.join(30)
 
     assert session.snapshot.plan.recorded_steps == 4
@@ -52,6 +52,23 @@ def test_false_hints_hasten_one_read_of_the_chain_per_block(start_job: StartJob)
     session._poll_chain()
     session.feed.changed_block = block + 2
     assert not session._is_change_announced()
+
+
+def test_a_job_does_not_close_by_an_old_read_of_the_chain(post_job: StartJob) -> None:
+    job = post_job()
+    job.accept()
+    session = JobSession(job.party, JOB, job.spec, topic=EMPTY_TOPIC)
+    job.chain.reader = Mock(block_time=lambda _: job.chain.head_time())
+    job.chain.network = replace(job.chain.network, poll_seconds=0)
+    session.feed.changed_block = 0  # The coordinator never announces the claim.
+    session._poll_chain()
+    job.claim(0)
+    job.clock.advance(session.snapshot.job.closes_at - job.chain.head_time())
+    for _ in range(_QUIET_POLLS):
+        session._poll_chain()
+
+    assert session.snapshot.job.time == job.chain.head_time()
+    assert not session.snapshot.job.is_closed
 
 
 def test_false_announcements_hasten_one_read_of_the_coordinator_per_block() -> None:
@@ -77,12 +94,12 @@ def test_the_coordinator_reads_a_changed_job_without_a_pause() -> None:
     assert asyncio.run(read_after_change()) == 2
 
 
-def test_a_verifier_announces_the_record_that_it_has_sent(start_job: StartJob) -> None:
+def test_a_verifier_announces_the_record_and_the_settlement_that_it_has_sent(start_job: StartJob) -> None:
     job = start_job()
-    announce = job.verifiers[0].session.feed.announce_block = Mock()
+    announce = job.verifier.session.feed.announce_block = Mock()
     job.train(4)
 
-    announce.assert_called_once()
+    assert announce.call_count == 2
 
 
 def test_the_repair_of_a_lost_storage_is_logged(start_job: StartJob, caplog: pytest.LogCaptureFixture) -> None:

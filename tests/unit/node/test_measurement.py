@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -9,8 +10,10 @@ import pytest
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.compute.fusion import Implementation
 from sentinel_market.engine.conformance.self_test import SelfTest
+from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.network.transport.http import ConnectionFailedError
 from sentinel_market.node import measurement
+from sentinel_market.protocol.listing import ListedRole
 from testbed.machines import MACHINES
 from testbed.models import cpu_class
 from testbed.scripted_job import StartJob
@@ -20,7 +23,7 @@ from testbed.scripted_job import StartJob
 def test_a_busy_verifier_lists_the_disk_that_its_owner_allows_now(
     post_job: StartJob, monkeypatch: pytest.MonkeyPatch, limit: int, listed: int
 ) -> None:
-    [participant] = post_job().parties
+    participant = post_job().party
     last = MACHINES["cpu"].model_copy(update={"classes": (cpu_class(),), "disk_bytes": 150})
     participant.directory.mkdir(parents=True, exist_ok=True)
     (participant.directory / "machine.json").write_bytes(last.to_bytes())
@@ -29,6 +32,30 @@ def test_a_busy_verifier_lists_the_disk_that_its_owner_allows_now(
     monkeypatch.setattr(measurement, "usable_disk_bytes", lambda: 900)
 
     assert measurement.measure_machine(participant, max_disk_bytes=limit).disk_bytes == listed
+
+
+@pytest.mark.parametrize(
+    ("role", "tensor_parallel", "num_devices"), [("verifier", False, 3), ("verifier", True, 1), ("worker", False, 1)]
+)
+def test_a_verifier_lists_one_of_its_devices_and_their_number_unless_they_share_each_step(
+    post_job: StartJob, monkeypatch: pytest.MonkeyPatch, role: ListedRole, tensor_parallel: bool, num_devices: int
+) -> None:
+    participant = replace(post_job().party, devices=Devices("cuda", 3, tensor_parallel), coordinator=Mock())
+    hardware = Hardware(**MACHINES["24gb"].model_dump(include=set(Hardware.model_fields)))
+    calls = Mock()
+    calls.measure_for_listing.return_value = hardware
+    calls.list_classes.return_value = (cpu_class(),)
+    for name in ("native_class", "measure_for_listing", "list_classes", "require_implementation"):
+        monkeypatch.setattr(measurement, name, getattr(calls, name))
+    monkeypatch.setattr(measurement, "_measure_uplink", lambda _: 10**6)
+
+    machine = measurement.measure_machine(participant, role=role)
+
+    listed = Devices("cuda") if num_devices == 3 else participant.devices
+    assert machine.num_devices == num_devices
+    assert calls.measure_for_listing.call_args.args[0] == calls.list_classes.call_args.args[0] == listed
+    tested = [call.args[0] for call in calls.require_implementation.call_args_list]
+    assert tested == (["cuda:1", "cuda:2"] if num_devices == 3 else [])
 
 
 @pytest.mark.parametrize(("device", "can_compile"), [("cuda", True), ("cuda", False), ("cpu", True)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,21 +16,22 @@ from sentinel_market.node.clock import Clock
 from sentinel_market.node.outbox import Outbox, read_blob
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.market import Settlement
+from sentinel_market.protocol.market import NO_CHECKPOINT, Report
 from sentinel_market.protocol.messages import (
     Envelope,
-    FindingMessage,
+    Finding,
     Message,
-    SettlementMessage,
+    ReportMessage,
+    RoundMessage,
     ValidationLossMessage,
     open_envelope,
     sign_message,
 )
-from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
 from testbed.in_memory import MemoryCoordinator, Storage
 from testbed.small_job import DIGEST, WORKER, make_spec, make_update
+from tests.unit.protocol.support import make_record
 
 
 class HeldCoordinator:
@@ -78,7 +80,7 @@ def test_tensors_overtake_an_update_and_each_other(tmp_path: Path) -> None:
 def test_an_upload_in_the_background_yields_to_an_update(tmp_path: Path) -> None:
     coordinator = HeldCoordinator(b"update")
     outbox = Outbox(coordinator, "job", tmp_path)
-    outbox.add("vote", blobs=[b"update"])
+    outbox.add("round", blobs=[b"update"])
     start_upload(outbox, is_urgent=False)
     assert coordinator.has_begun[b"update"].wait(30)
     threading.Timer(0.1, coordinator.may_end[b"update"].set).start()
@@ -154,27 +156,29 @@ class RefusingCoordinator:
 @pytest.mark.parametrize("status", [402, 409, 413, 507])
 def test_only_a_verdict_overtakes_a_refused_upload(tmp_path: Path, status: int) -> None:
     coordinator = RefusingCoordinator(tmp_path, status)
-    settlement = Settlement(job=DIGEST, sample=1, worker="0x" + "1" * 40, steps=1, outcome=Outcome.PASSED)
+    record = replace(make_record((WORKER,), (0,)), checkpoint=NO_CHECKPOINT)
     coordinator.outbox.add("results", blobs=[b"large"])
     coordinator.publish(ValidationLossMessage(job=DIGEST, checkpoint=DIGEST, steps=1, loss=1))
     coordinator.publish(make_update(0, 1))
-    coordinator.publish(SettlementMessage(job=DIGEST, settlement=settlement, signature=None))
-    assert coordinator.receive() == ["settlement"]
+    coordinator.publish(RoundMessage(job=DIGEST, record=record))
+    assert coordinator.receive() == ["round"]
 
     coordinator.status = None
 
-    assert coordinator.receive() == ["settlement", "validation_loss", "update"]
+    assert coordinator.receive() == ["round", "validation_loss", "update"]
     assert coordinator.outbox.refusal is None
 
 
 def test_evidence_waits_for_a_full_disk_but_not_for_its_quota(tmp_path: Path) -> None:
     coordinator = RefusingCoordinator(tmp_path, 507)
-    step = {"job": DIGEST, "accused": WORKER, "run": DIGEST, "replica": 0, "cursor": 0}
-    coordinator.publish(FindingMessage(**step, trigger=Trigger.RULE, details="", reason="", evidence=None), b"large")
+    parties = dict.fromkeys(("key", "reporter"), "0x" + "1" * 40)
+    report = Report(job=DIGEST, accused=WORKER, violation=DIGEST, evidence=digest_blob(b"ok"), **parties)
+    finding = Finding(accused=WORKER, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason="")
+    coordinator.publish(ReportMessage(job=DIGEST, report=report, signature="0" * 130, finding=finding), b"ok", b"large")
     assert coordinator.receive() == []
     assert coordinator.outbox.refusal == "no room"
 
     coordinator.status = 413
 
-    assert coordinator.receive() == ["finding"]
+    assert coordinator.receive() == ["report"]
     assert coordinator.outbox.refusal is None

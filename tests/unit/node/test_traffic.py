@@ -23,10 +23,10 @@ def test_the_egress_counts_each_download_of_an_update(lora: ModelSection) -> Non
     workload = workload_on(spec, MACHINES["24gb"])
     update = workload.num_trained * (1 + 4 / 256)
 
-    traffic = estimate_traffic(spec, workload, num_verifiers=2)
+    traffic = estimate_traffic(spec, workload)
 
     assert traffic.worker == Traffic(down=spec.data.size + 10 * update, up=10 * update)
-    assert traffic.egress == (40 + 2 * 40) * update + 6 * spec.data.size + 4 * workload.num_trained
+    assert traffic.egress == (40 + 40) * update + 5 * spec.data.size + 4 * workload.num_trained
 
 
 def test_join_states_the_day_of_a_busy_link() -> None:

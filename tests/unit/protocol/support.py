@@ -65,7 +65,7 @@ def make_job(spec: JobSpec, holders: Iterable[LeaseId], *, closed: bool = False,
     amounts = dict.fromkeys(("verifier_price", "price", "stake"), 1)
     amounts |= {"start_fee": 0, "storage_fee": 0, "deposit": 1}
     shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
-    terms = Terms(job_file="", threshold=1, deadline=50, verifiers=("v",), **shape, **amounts)
+    terms = Terms(job_file="", deadline=50, verifier="v", **shape, **amounts)
     counts = dict.fromkeys(
         ("posted_at", "budget", "paid", "recorded_steps", "rounds", "newest_record_block", "block"), 0
     )
@@ -78,7 +78,7 @@ def make_job(spec: JobSpec, holders: Iterable[LeaseId], *, closed: bool = False,
         closes_at=0 if closed else 50,
         ends_at=99,
         accepted_at=0,
-        lacks_verifiers=False,
+        lacks_verifier=False,
         claimed=True,
         refunded=False,
         newest_record=PARENT,

@@ -7,79 +7,73 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.protocol.held_pay import OVERDUE_RECORDS, OVERDUE_SECONDS, explain_held_pay, is_overdue
-from sentinel_market.protocol.market import Settlement
-from sentinel_market.protocol.messages import SettlementMessage, to_printable
-from sentinel_market.protocol.settlement import Outcome, Payroll, Sample
+from sentinel_market.protocol.held_pay import OVERDUE_SECONDS, explain_held_pay, is_overdue
+from sentinel_market.protocol.messages import to_printable
+from sentinel_market.protocol.settlement import NEVER, Payroll, Position, StepTotals
 from tests.unit.protocol.support import JOB
 from tests.unit.worker.support import CONTACT_SECONDS, accepted_job, verifier_status, worker_address
 
 HOUR = 3600
-CLOSED = Sample(
-    number=1,
+DAY = 86_400
+HELD = Position(
+    job=JOB,
     worker=worker_address(0),
-    steps=1,
-    first_round=3,
-    last_round=3,
-    opened_at=1000,
-    opened_steps=0,
-    is_excess=False,
-    outcome=Outcome.PENDING,
+    steps=StepTotals(held=1),
+    reserved=1,
+    reserved_until=NEVER,
+    held_since=1000,
+    passes=0,
+    slashed=False,
 )
-
-
-def cannot_replay(sample: int, reason: str) -> SettlementMessage:
-    settlement = Settlement(job=JOB, sample=sample, worker=CLOSED.worker, steps=1, outcome=Outcome.PENDING)
-    return SettlementMessage(job=JOB, settlement=settlement, signature=None, reason=reason)
+RELEASED = replace(HELD, steps=StepTotals(released=1), held_since=0)
 
 
 @pytest.mark.parametrize(
-    ("steps", "number", "wait"),
-    [(1000, 1, "12 hours"), (1000, 11, "22 hours"), (10**6, 1, "3 days"), (101, 1, "2 hours")],
-    ids=["a tenth of the job", "a queue", "three days", "the job's end"],
+    ("steps", "slots", "text"),
+    [(10**6, [0], "within 3 days"), (130, [0], "within 3 hours"), (130, [1], "awaits its audit")],
+    ids=["three days", "the job's end", "it has left"],
 )
-def test_the_wait_follows_from_the_pace_of_the_job(steps: int, number: int, wait: str) -> None:
-    """A round takes an hour, and has ten steps."""
-    job = accepted_job(replicas=2, accepted_at=0, time=10 * HOUR, ends_at=10**6, rounds=11, recorded_steps=100)
+def test_the_wait_follows_from_the_pace_of_the_job(steps: int, slots: list[int], text: str) -> None:
+    """The job records ten steps an hour."""
+    job = accepted_job(slots, replicas=2, accepted_at=0, time=10 * HOUR, ends_at=10**6, recorded_steps=100)
     job = replace(job, terms=replace(job.terms, steps=steps))
-    sample = replace(CLOSED, number=number, last_round=0, opened_at=job.time, opened_steps=100)
 
-    assert f"about {wait}" in explain_held_pay(job, [sample]).text
-    assert explain_held_pay(job, [replace(sample, outcome=Outcome.PASSED)]) is None
+    assert text in explain_held_pay(job, replace(HELD, held_since=job.time)).text
+    assert explain_held_pay(job, RELEASED) is None
 
 
+@pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize(
-    ("statuses", "verdicts", "reason"),
+    ("statuses", "changes", "reason"),
     [
-        ([verifier_status("working")], [cannot_replay(2, "no weights")], None),
-        ([verifier_status("working")], [cannot_replay(1, "no weights")], "no weights"),
-        ([verifier_status("working", age=CONTACT_SECONDS + 1)], [], "out of contact"),
-        ([verifier_status("refused", reason="it crashes")], [], "it crashes"),
-        ([verifier_status("queued", reason="no memory")], [], "no memory"),
+        ([verifier_status("working", age=CONTACT_SECONDS)], {}, None),
+        (None, {}, None),
+        ([verifier_status("working", age=CONTACT_SECONDS + 1)], {}, "out of contact"),
+        ([verifier_status("working", account=worker_address(5))], {}, "out of contact"),
+        ([verifier_status("refused", reason="it cannot replay " + "x" * 980)], {}, "it cannot replay"),
+        (None, {"lacks_verifier": True}, "has removed"),
     ],
 )
-def test_late_pay_has_its_reason(statuses: Any, verdicts: Any, reason: str | None) -> None:
-    known = {"verdicts": verdicts, "contact_seconds": CONTACT_SECONDS}
-    wait = explain_held_pay(accepted_job(replicas=2), [CLOSED], statuses=statuses, **known)
+def test_late_pay_has_its_reason(replicas: int, statuses: Any, changes: Any, reason: str | None) -> None:
+    job = accepted_job(replicas=replicas, **changes)
+    wait = explain_held_pay(job, HELD, statuses=statuses, contact_seconds=CONTACT_SECONDS)
+
     assert wait.is_late == (reason is not None)
-    assert (reason or "awaits its replay") in wait.text
-
-    with_peers = [*statuses, verifier_status("working", 1), verifier_status("working", 2)]
-    assert not explain_held_pay(accepted_job(replicas=2, verifiers=3), [CLOSED], statuses=with_peers, **known).is_late
+    assert (reason or "audit") in wait.text
+    assert to_printable(wait.text) == wait.text  # It fits the coordinator's view of an account.
 
 
-def test_the_longest_reasons_fit_the_accounts_view() -> None:
-    wait = explain_held_pay(accepted_job(replicas=2), [CLOSED], verdicts=[cannot_replay(1, "x" * 1000)] * 5)
-    assert to_printable(wait.text) == wait.text
+@pytest.mark.parametrize(("replicas", "limit"), [(1, HOUR), (2, 6 * DAY)])
+def test_the_chain_alone_shows_that_pay_is_overdue(replicas: int, limit: int) -> None:
+    job = accepted_job(replicas=replicas, time=HELD.held_since + limit + 1, ends_at=10**7)
+    assert is_overdue(job, HELD)
+    assert explain_held_pay(job, HELD).is_late
+    assert not is_overdue(replace(job, time=job.time - 1), HELD)
+    assert not is_overdue(job, RELEASED)
 
 
-def test_the_chain_alone_shows_that_a_sample_is_overdue() -> None:
-    job = accepted_job(replicas=2, time=2 * HOUR, rounds=CLOSED.last_round + OVERDUE_RECORDS)
-    assert is_overdue(job, CLOSED)
-    assert not is_overdue(replace(job, rounds=job.rounds - 1), CLOSED)
-    assert not is_overdue(replace(job, time=HOUR), CLOSED)
-    assert not is_overdue(job, replace(CLOSED, last_round=0))
-
-    ended = replace(job, rounds=CLOSED.last_round, time=job.ends_at + OVERDUE_SECONDS + 1)
-    assert is_overdue(ended, CLOSED)
-    assert not is_overdue(replace(ended, payroll=Payroll(settled_at=job.ends_at + 1)), CLOSED)
+def test_pay_is_late_a_day_after_the_end_unless_the_verifier_still_settles() -> None:
+    job = accepted_job(replicas=2)
+    ended = replace(job, time=job.ends_at + OVERDUE_SECONDS + 1)
+    assert explain_held_pay(ended, HELD).is_late
+    assert not explain_held_pay(replace(ended, payroll=Payroll(settled_at=job.ends_at + 1)), HELD).is_late

@@ -18,17 +18,16 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.node.session import require_job_file
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.messages import Envelope, EvidenceIndex, Reason, VoteMessage, open_envelope, sign_message
-from sentinel_market.protocol.signing import SigningKey, collect_signatures
+from sentinel_market.protocol.messages import Envelope, EvidenceIndex, Reason, RoundMessage, open_envelope, sign_message
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
 KEY = SigningKey(b"\x01" * 32)
-VOTE = VoteMessage(
+MESSAGE = RoundMessage(
     job=JOB,
     record=make_record(first_leases(0), (0,)),
-    signature="0" * 130,
     drops=(Reason(cause=Cause.QUALIFYING_STEP, details="a"),),
 )
 VALUES = st.recursive(
@@ -48,16 +47,16 @@ def mutate(tree: Any, data: st.DataObject) -> Any:
 
 
 def test_a_message_names_its_signer_and_a_change_names_another() -> None:
-    envelope = sign_message(KEY, VOTE).envelope
+    envelope = sign_message(KEY, MESSAGE).envelope
     changed = Envelope(text=envelope.text.replace('"last":false', '"last":true'), signature=envelope.signature)
 
-    assert open_envelope(envelope).message == VOTE
+    assert open_envelope(envelope).message == MESSAGE
     assert open_envelope(envelope).signer == KEY.address
     assert open_envelope(changed).signer != KEY.address
 
 
 def test_a_message_has_only_one_text() -> None:
-    envelope = sign_message(KEY, VOTE).envelope
+    envelope = sign_message(KEY, MESSAGE).envelope
 
     with pytest.raises(MalformedError):
         open_envelope(Envelope(text=envelope.text + " ", signature=envelope.signature))
@@ -66,11 +65,11 @@ def test_a_message_has_only_one_text() -> None:
 @pytest.mark.slow
 @given(st.data())
 def test_a_mutated_message_is_read_or_refused(data: st.DataObject) -> None:
-    envelope = sign_message(KEY, VOTE).envelope
+    envelope = sign_message(KEY, MESSAGE).envelope
     text = json.dumps(mutate(json.loads(envelope.text), data), separators=(",", ":"))
     with suppress(MalformedError):
         message = open_envelope(Envelope(text=text, signature=envelope.signature)).message
-        assert isinstance(message, VoteMessage)
+        assert isinstance(message, RoundMessage)
         assert all(drop.describe().isprintable() for drop in message.drops)
 
 
@@ -113,15 +112,3 @@ def test_a_job_of_an_earlier_version_is_read_but_not_served(tmp_path: Path) -> N
     participant = Mock(directory=tmp_path, **{"coordinator.get_job_file.return_value": spec})
     with pytest.raises(SpecError, match=str(spec.version)):
         require_job_file(participant, Mock(id="job", **{"terms.job_file": spec.digest()}))
-
-
-def test_a_member_that_names_anothers_key_cannot_spoil_its_signature() -> None:
-    digest, liar = "7" * 64, SigningKey(b"\x02" * 32).address
-    signature = KEY.sign(bytes.fromhex(digest))
-    candidates = [(KEY.address, signature.hex()), (liar, "0" * 130), (KEY.address, "0" * 130)]
-
-    assert collect_signatures([{KEY.address}, {liar, KEY.address}, {liar}], digest, candidates) == [
-        signature,
-        signature,
-        b"",
-    ]

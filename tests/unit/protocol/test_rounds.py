@@ -1,4 +1,4 @@
-"""The plan of a round, and the records that a verifier signs to end it."""
+"""The plan of a round, and the record with which the verifier ends it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_record, build_roster, plan_round
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_job, make_record, make_spec
-from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_ends
+from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end
 from verifier.rounds.solo import SoloRound
 from verifier.rounds.swarm import SwarmRound
 
@@ -23,7 +23,7 @@ def make_plan(spec: JobSpec, roster: tuple[LeaseId, ...], cursors: tuple[int, ..
     return plan_round(JOB, spec, make_record(roster, cursors), PARENT)
 
 
-def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **overrides: Any) -> list[RoundEnd]:
+def decide_end(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **overrides: Any) -> RoundEnd | None:
     pairs = zip(plan.replicas, steps, strict=True)
     results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
     defaults = {
@@ -36,7 +36,7 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
     }
     summary = RoundSummary(results=results, **(defaults | overrides))
     is_due = SwarmRound.is_due if spec.is_swarm else SoloRound.is_due
-    return decide_round_ends(spec, plan, job, summary=summary, is_due=is_due)
+    return decide_round_end(spec, plan, job, summary=summary, is_due=is_due)
 
 
 def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -> None:
@@ -124,7 +124,7 @@ def test_the_widest_job_drops_only_as_many_workers_as_fit_a_transaction_and_the_
     roster = first_leases(*range(256))
     drops = {worker: Reason(cause=Cause.LAGGARD) for worker in roster} | {roster[-1]: Reason(cause=Cause.FAULT)}
 
-    (end,) = decide_ends(spec, make_plan(spec, roster, (0,) * 256), make_job(spec, roster), [0] * 256, drops=drops)
+    end = decide_end(spec, make_plan(spec, roster, (0,) * 256), make_job(spec, roster), [0] * 256, drops=drops)
 
     assert len(end.dropped) == 12
     assert end.faulty == {roster[-1]}
@@ -135,20 +135,20 @@ def test_a_single_replicas_record_is_due_when_it_has_finished_or_the_time_is_ove
     spec = make_spec()
     plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, first_leases(0))
 
-    assert not decide_ends(spec, plan, job, [9], seconds=99)
-    assert not decide_ends(spec, plan, job, [0], seconds=1000)
-    assert decide_ends(spec, plan, job, [10])
-    assert decide_ends(spec, plan, job, [1], seconds=100)
+    assert not decide_end(spec, plan, job, [9], seconds=99)
+    assert not decide_end(spec, plan, job, [0], seconds=1000)
+    assert decide_end(spec, plan, job, [10])
+    assert decide_end(spec, plan, job, [1], seconds=100)
 
 
-def test_a_swarms_record_is_due_when_all_have_delivered_or_at_the_cut() -> None:
+def test_a_swarms_record_is_due_when_all_have_delivered_or_at_the_deadline() -> None:
     spec = make_spec(replicas=2)
     plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    assert not decide_ends(spec, plan, job, [1, 0], seconds=1000)
-    assert decide_ends(spec, plan, job, [1, 1])
-    assert decide_ends(spec, plan, job, [1, 0], is_cut=True)
-    assert decide_ends(spec, plan, make_job(spec, first_leases(0)), [1, 0])
+    assert not decide_end(spec, plan, job, [1, 0], seconds=1000)
+    assert decide_end(spec, plan, job, [1, 1])
+    assert decide_end(spec, plan, job, [1, 0], is_past_deadline=True)
+    assert decide_end(spec, plan, make_job(spec, first_leases(0)), [1, 0])
 
 
 def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
@@ -156,37 +156,25 @@ def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
     plan, job = make_plan(spec, (*first_leases(0, 1), GAP), (0, 0, 0)), make_job(spec, first_leases(0, 1, 2))
     faulty = {LeaseId(0, 1): Reason(cause=Cause.FAULT)}
 
-    assert not decide_ends(spec, plan, job, [0, 0])
-    assert not decide_ends(spec, plan, job, [0, 0], drops=faulty)
-    assert decide_ends(spec, plan, job, [0, 1], drops=faulty)[0].roster == (*first_leases(1), GAP, *first_leases(2))
+    assert not decide_end(spec, plan, job, [0, 0])
+    assert not decide_end(spec, plan, job, [0, 0], drops=faulty)
+    assert decide_end(spec, plan, job, [0, 1], drops=faulty).roster == (*first_leases(1), GAP, *first_leases(2))
 
 
 def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
     spec = make_spec()
     plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, [], closed=True)
+    finished, unfinished = (decide_end(spec, plan, job, [steps]) for steps in (10, 9))
 
-    assert [(end.roster, end.last) for end in decide_ends(spec, plan, job, [10])] == [(first_leases(0), False)]
-    assert [(end.roster, end.last) for end in decide_ends(spec, plan, job, [9])] == [((GAP,), True)]
-
-
-def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> None:
-    spec = make_spec(replicas=2)
-    plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
-
-    strict, lenient = decide_ends(
-        spec, plan, job, [1, 0], is_cut=True, drops={LeaseId(1, 1): Reason(cause=Cause.LOST_CONTACT)}
-    )
-
-    assert [lenient] == decide_ends(spec, plan, job, [1, 0], is_cut=True)
-    assert list(strict.dropped) == [LeaseId(1, 1)]
-    assert strict.roster == (GAP, *first_leases(0))
+    assert (finished.roster, finished.last) == (first_leases(0), False)
+    assert (unfinished.roster, unfinished.last) == ((GAP,), True)
 
 
 def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:
     spec = make_spec(replicas=2)
     job = make_job(spec, first_leases(0, 1), account="same")
 
-    (end,) = decide_ends(
+    end = decide_end(
         spec, make_plan(spec, first_leases(0, 1), (0, 0)), job, [1, 1], drops={LeaseId(0, 1): Reason(cause=Cause.FAULT)}
     )
 

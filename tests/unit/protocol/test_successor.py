@@ -63,6 +63,20 @@ def test_a_job_without_a_step_passes_on_its_own_start(record: RoundRecord | None
     assert derive_successor(first, second, record, steps=700) == second
 
 
+@pytest.mark.parametrize("schedule", ["cosine", "linear", "wsd"])
+def test_a_job_that_has_recorded_all_steps_goes_on_at_the_rate_and_the_data_of_the_chosen_checkpoint(
+    schedule: str,
+) -> None:
+    first = make_first(schedule=schedule, min_learning_rate=0.0)
+
+    trusted = derive_successor(first, first, make_record(100, 100), steps=700)
+    newest = derive_successor(first, first, make_record(500, 500), steps=100)
+
+    assert list_rates(trusted)[0] == pytest.approx(list_rates(first)[200], rel=0.05)
+    assert (trusted.start.sequences, newest.start.sequences) == (200 * first.step_size, 1000 * first.step_size)
+    assert list_rates(newest)[0] == pytest.approx(list_rates(first)[900] / 10, rel=0.1)
+
+
 def test_the_rate_only_falls_and_not_below_a_tenth_of_the_first() -> None:
     first = make_first()
     second = derive_successor(first, first, None, steps=900, learning_rate=0.001)

@@ -15,6 +15,7 @@ from sentinel_market.protocol.waits import (
     describe_wait,
     explain_wait,
     find_progress_time,
+    select_for_worker,
     verifier_silence,
 )
 from sentinel_market.utils.text import short_address
@@ -22,14 +23,14 @@ from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import (
     CONTACT_SECONDS,
     FIRST,
-    VERIFIERS,
+    VERIFIER,
     accepted_job,
     verifier_status,
     worker_address,
     worker_status,
 )
 
-A, B, C = map(short_address, VERIFIERS)
+NAME = short_address(VERIFIER)
 WORKER = short_address(worker_address(0))
 
 
@@ -41,16 +42,11 @@ def awaiting(seconds: int, worker: LeaseId = FIRST) -> SeenStatus:
     return verifier_status("working", awaited=(Awaited(worker=worker, seconds=seconds, seconds_left=30),))
 
 
-def test_before_the_acceptance_it_names_refusals_and_the_verifiers_that_have_not_decided() -> None:
-    job = accepted_job(verifiers=3, rounds=0)
-    wait = describe(job, verifier_status("accepted", 0), verifier_status("refused", 1, reason="no disk"))
-    assert "no disk" in wait
-    assert B in wait
-    assert C in wait
-    assert A not in wait
-    hopeless = describe(job, *(verifier_status("refused", number, reason="no disk") for number in (0, 1)))
-    assert A in hopeless
-    assert C not in hopeless
+def test_before_the_acceptance_it_names_the_verifier_or_its_refusal() -> None:
+    job = accepted_job(rounds=0)
+    assert f"verifier {NAME} (no answer yet)" in describe(job)
+    assert f"verifier {NAME} (checking)" in describe(job, verifier_status("checking"))
+    assert "no disk. The job cannot start" in describe(job, verifier_status("refused", reason="no disk"))
 
 
 def test_a_vacancy_gives_the_commonest_reasons_of_the_workers_that_skip_the_job() -> None:
@@ -71,14 +67,13 @@ def test_a_worker_that_is_held_up_is_quoted() -> None:
     assert "disk is full" in describe(accepted_job([0]), awaiting(100), worker_status("working", reason="disk is full"))
 
 
-def test_a_job_waits_only_for_verifiers_that_its_threshold_needs() -> None:
-    job, working = accepted_job([0], verifiers=3), verifier_status("working", 0)
-    assert not describe(job, working, verifier_status("working", 1), verifier_status("queued", 2, reason="full"))
-    assert "full" in describe(job, working, verifier_status("queued", 2, reason="full"))
-    silent = describe(job, working, verifier_status("working", 1, age=100))
-    assert B in silent
-    assert C in silent
-    assert A not in silent
+def test_a_staffed_job_waits_only_for_its_own_verifier() -> None:
+    job, judge = accepted_job([0]), verifier_status("working", account=worker_address(5))
+    assert not describe(job, verifier_status("working"))
+    assert "full" in describe(job, judge, verifier_status("queued", reason="full"))
+    assert "to load the model" in describe(job, verifier_status("preparing"))
+    assert f"{NAME} has been out of contact" in describe(job, judge, verifier_status("working", age=31))
+    assert "another verifier" in describe(job, verifier_status("refused", reason="it crashes"))
     assert not describe(replace(job, time=job.ends_at))
 
 
@@ -104,11 +99,10 @@ def test_the_line_changes_rarely() -> None:
     assert 1 < len(lines) <= 9
 
 
-def test_silence_is_that_of_the_last_verifier_that_a_record_needs() -> None:
-    job = accepted_job(verifiers=3, accepted_at=100)
-    ages = [verifier_status("working", number, age=age) for number, age in enumerate((50, 5, 500))]
-    assert verifier_silence(job, ages) == 50
-    assert verifier_silence(job, [ages[1], verifier_status("refused", 0), worker_status("working")]) == 900
+def test_silence_is_the_age_of_the_verifiers_newest_status_unless_it_has_given_up() -> None:
+    job = accepted_job(accepted_at=100)
+    assert verifier_silence(job, [verifier_status("working", age=age) for age in (50, 5, 500)]) == 5
+    assert verifier_silence(job, [verifier_status("refused"), worker_status("working")]) == 900
 
 
 SPEC = replace(make_spec(), rounds=RoundsSection(steps=10, seconds=300, step_seconds=100, timeout_seconds=200))
@@ -157,11 +151,9 @@ def test_slow_audits_are_no_stall() -> None:
     assert explain(accepted_job([0], rounds=2), verifier_status("working"), seconds=seconds, spec=spec) == Wait()
 
 
-def test_a_verifier_that_cannot_send_is_named_if_no_other_can_or_the_job_is_stalled() -> None:
-    job, unable = accepted_job([0], verifiers=2, rounds=2), verifier_status("working", reason="no gas")
-    assert explain(job, unable, verifier_status("working", 1), seconds=1) == Wait()
-    assert "no gas" in str(explain(job, unable, verifier_status("working", 1), seconds=1000).text)
-    assert "no gas" in str(explain(job, unable, verifier_status("working", 1, reason="down"), seconds=1).text)
+def test_a_verifier_that_cannot_send_its_record_is_quoted() -> None:
+    wait = explain(accepted_job([0], rounds=2), verifier_status("working", reason="no gas"), seconds=1)
+    assert wait == Wait(f"Verifier {NAME} says: no gas.")
 
 
 def test_a_swarm_waits_for_its_first_roster_and_for_a_straggler_but_not_for_a_newcomer() -> None:
@@ -171,7 +163,7 @@ def test_a_swarm_waits_for_its_first_roster_and_for_a_straggler_but_not_for_a_ne
     assert "catching up" in describe(job, awaiting(100), worker_status("working"))
     paid = replace(job.slots[0], newest=replace(job.holders[FIRST], earned=1))
     job = replace(job, slots=(paid, job.slots[1]))
-    assert "cut" in describe(job, awaiting(100), worker_status("working"))
+    assert "ends at its deadline" in describe(job, awaiting(100), worker_status("working"))
     assert not describe(job, awaiting(100, LeaseId(1, 1)), worker_status("working", 1))
 
 
@@ -219,7 +211,16 @@ def test_a_swarms_record_is_due_from_the_claim_that_completes_its_eighth() -> No
 
 
 def test_a_worker_cannot_mistake_the_reason_of_another_for_its_own() -> None:
-    statuses = verifier_status("working"), worker_status("skipping", 5, reason="this worker's step 25 was refused")
+    reason = "this worker was dropped, because its step 25 failed the audit"
+    statuses = verifier_status("working"), worker_status("skipping", 5, reason=reason)
 
     wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
-    assert wait == Wait(skips=("A worker skips the job: that worker's step 25 was refused.",))
+    assert wait.skips == ("A worker skips the job: that worker was dropped, because its step 25 failed the audit.",)
+
+
+def test_a_worker_is_told_only_of_its_own_lease_that_is_turned_away() -> None:
+    job, second = accepted_job([0, 1, 2], replicas=3), LeaseId(1, 1)
+    statuses = [verifier_status("working", turned_away=(FIRST, second))]
+
+    selected = [select_for_worker(job, statuses, worker_address(number)) for number in range(3)]
+    assert [seen.status.turned_away for (seen,) in selected] == [(FIRST,), (second,), ()]

@@ -1,4 +1,4 @@
-"""What a submitter is told about absent verifiers and idle workers."""
+"""What a submitter is told about an absent verifier and idle workers."""
 
 from __future__ import annotations
 

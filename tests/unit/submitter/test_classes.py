@@ -1,4 +1,4 @@
-"""A quote names a compute class that its verifiers and workers have."""
+"""A quote names a compute class that its verifier and workers have."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token:
         ([*TURING_MEMBERS, GPU_VERIFIER, GPU_WORKER], {"precision": "bf16"}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
         ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "local_steps": 1, "audit": "all"}, PORTABLE),
-        ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
+        ([VERIFIER, OTHER_VERIFIER, WORKER], {"verifier": OTHER_VERIFIER.account}, PORTABLE),
         ([OTHER_VERIFIER, VERIFIER, WORKER], {}, CPU),
         ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),
         ([VERIFIER, WORKER], {"compute_class": "portable"}, PORTABLE),
@@ -100,11 +100,6 @@ def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> No
     ("listings", "options", "sentence"),
     [
         ([VERIFIER, OTHER_WORKER], {"compute_class": "dddd"}, "'dddd'.*--compute-class"),
-        (
-            [VERIFIER, OTHER_VERIFIER, WORKER],
-            {"compute_class": "native", "num_verifiers": 2},
-            "needs 2 verifiers.*--compute-class portable",
-        ),
         ([listing(99, role="verifier", classes=()), WORKER], {}, "no verifier .* compute class"),
         ([VERIFIER, OTHER_WORKER], {"compute_class": "native"}, "not of the compute class.*--compute-class portable"),
         ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "no bf16.*--precision fp32"),
@@ -167,7 +162,7 @@ def test_the_quote_says_what_a_slow_verifier_costs() -> None:
     verifiers = (listing(number, role="verifier", portable_flops=speed) for number in (98, 99))
     slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8)
     assert slow.seconds > 10 * 400 > usual.seconds
-    assert "wait longest for the verifiers' audits" in summary_text(slow)
+    assert "wait longest for the verifier's audits" in summary_text(slow)
     assert "not slashed" in summary_text(slow)
 
 

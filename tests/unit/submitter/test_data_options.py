@@ -83,13 +83,11 @@ def test_the_data_is_rebuilt_with_the_templates_of_its_fields(tmp_path: Path) ->
 
 
 def test_a_continued_job_keeps_what_the_user_gave_but_not_the_defaults() -> None:
-    given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, num_verifiers=3, keep_history=True)
+    given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, keep_history=True)
     second = continue_from(continue_from(given, eval_steps=9))
     spec = second.spec
     assert spec.training.eval_steps == 9
     assert spec.training.microbatch_size == 2
     assert spec.verification.num_audits == 90
-    assert len(second.terms.verifiers) == 3
     assert spec.rounds.keep_history
-    assert len(continue_from(given, num_verifiers=1).terms.verifiers) == 1
     assert continue_from(quote(steps=400), steps=20).spec.training.eval_steps <= 10

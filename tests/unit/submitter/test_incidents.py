@@ -14,9 +14,10 @@ from sentinel_market.submitter.incidents import describe_incidents
 def test_a_drop_has_its_reason_unless_the_finding_has_said_it(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.submitter.incidents.describe_steps", lambda *_: "step 1")
     lease = Mock(slot=0)
-    finding = Mock(accused=lease, replica=0, trigger=Trigger.RULE, details="", reason=reason)
-    round_ = MagicMock(record=MagicMock(dropped=[lease]))
+    finding = Mock(accused=lease, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason=reason)
+    round_ = MagicMock(record=MagicMock(dropped=[lease], cursors=()))
     history = MagicMock(findings=[finding], rounds=[round_], burnt_deposits={})
     history.job.terms.stages = 1
+    history.job.is_over = False
     history.drop_reason.return_value = "it lied"
     assert " ".join(describe_incidents(history)).count("it lied") == 1

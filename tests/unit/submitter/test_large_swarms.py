@@ -80,7 +80,7 @@ def check_acceptance(request: JobRequest, plan: JobPlan) -> None:
     assert pay >= worker.hourly_price
     assert (worker_disk_bytes(spec) <= policy.max_disk_bytes) == (spec.model.name != "8B")
 
-    [verifier] = plan.verifiers
+    verifier = plan.verifier
     assert machines.find_verifier_delay(spec, verifier.machine) is None
     require_fair_terms(
         spec,
@@ -138,7 +138,7 @@ def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
     assert resident_seconds(plan) / plan.seconds >= 0.6
     # Workers are paid a quarter more than they ask. The verifier and all fees add about a fifth.
     assert estimate_job(request, plan).price <= 1.55 * cards_rent(plan)
-    assert find_storage_excess(plan.spec, 1, StorageCaps(max_job_bytes=10**13)) is None
+    assert find_storage_excess(plan.spec, StorageCaps(max_job_bytes=10**13)) is None
 
 
 @pytest.mark.parametrize(
@@ -171,11 +171,12 @@ def test_workers_without_the_memory_for_local_steps_are_not_advised_to_use_stage
 def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
     spec = smallest_plan("1.1B").spec.by_class[0]
     court = make_smallest_request("1.1B").market.describe_court(spec)
-    first, *others = court.judges
+    own, first, *others = court.judges
     small = first.machine.model_copy(update={"disk_bytes": judge_disk_bytes(spec) - 1})
-    judges = (first.model_copy(update={"machine": small}), *others)
+    judges = (own, first.model_copy(update={"machine": small}), *others)
 
-    assert list_able_judges(spec, replace(court, judges=judges)) == {judge.account for judge in others}
+    able = list_able_judges(spec, replace(court, judges=judges), own.account)
+    assert able == {judge.account for judge in others}
 
 
 def test_a_model_that_fits_only_with_local_steps_gets_them_or_is_refused_for_its_round() -> None:

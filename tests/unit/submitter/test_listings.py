@@ -44,7 +44,7 @@ def test_the_one_price_suits_the_cheapest_worker_that_can_do_the_job_and_the_mid
     assert quoted.plan.workers == (cheap,)
     assert quoted.cost.total == quoted.budget
     assert quoted.terms.price == price_of(quoted, middle)
-    assert quoted.terms.verifiers == (VERIFIER.account,)
+    assert quoted.terms.verifier == VERIFIER.account
     assert quoted.terms.verifier_price == rates.step_price(
         10 * CENT, machines.verifier_seconds(quoted.spec, VERIFIER.machine)
     )
@@ -93,7 +93,7 @@ def test_a_busy_worker_counts_only_if_no_other_is_free() -> None:
 
 def test_only_verifiers_that_are_online_and_would_accept_are_chosen() -> None:
     with pytest.raises(ConfigError, match=OFFLINE):
-        quote(listing(1), verifiers=[OFFLINE])
+        quote(listing(1), verifier=OFFLINE)
     with pytest.raises(ConfigError, match="--verifier-price"):
         quote(listing(1), verifier_price="0")
 

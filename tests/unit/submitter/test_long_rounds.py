@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -13,7 +12,6 @@ from sentinel_market.coordinator.services.retention import _find_due_steps, _Pru
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, find_storage_excess, plan_storage
 from sentinel_market.protocol.job import JobSpec, RoundsSection
@@ -94,7 +92,7 @@ def test_the_coordinator_prunes_as_often_as_a_slow_swarm_uploads(
     [("max_blob_bytes", "--max-blob-gb"), ("max_job_bytes", "--max-job-gb"), ("max_job_messages", "--max-job-gb")],
 )
 def test_a_refusal_for_an_operators_cap_names_its_option(lora: ModelSection, cap: str, option: str) -> None:
-    obstacle = find_storage_excess(make_spec(lora, 20), 1, StorageCaps(**{cap: 1}))
+    obstacle = find_storage_excess(make_spec(lora, 20), StorageCaps(**{cap: 1}))
     assert obstacle is not None
     assert option in obstacle.way_out
 
@@ -114,7 +112,7 @@ def test_a_slow_link_gets_long_rounds_and_rare_checkpoints() -> None:
     assert HOUR / 2 < spec.rounds.seconds < 4 * HOUR
     assert spec.rounds.checkpoint_steps >= 3 * 4 * spec.rounds.steps
     assert machines.is_fast_enough(spec, plan.workload.worker)
-    assert plan_storage(spec).total(1).size < 50 * checkpoint_bytes(spec)
+    assert plan_storage(spec).total.size < 50 * checkpoint_bytes(spec)
 
 
 @pytest.mark.slow
@@ -132,16 +130,3 @@ def test_the_quote_warns_if_workers_would_mostly_wait() -> None:
 
     assert is_warned(replicas=2, local_steps=1, batch_size=1, steps=1000)
     assert not is_warned(steps=100_000)
-
-
-def test_the_verifier_is_paid_for_the_own_rows_cosine_up_to_a_tenth_of_its_time() -> None:
-    plan = plan_job(request_at_home())
-    spec, workload = plan.spec, plan.workload
-    assert isinstance(workload, SwarmWorkload)
-    limit = (spec.rounds.seconds + spec.rounds.record_seconds) / 10
-    assert 0 < workload.probing_seconds(spec) <= limit
-    assert replace(workload, min_audit_seconds=HOUR).probing_seconds(spec) == pytest.approx(limit)
-
-    with mock.patch.object(SwarmWorkload, "probing_seconds", return_value=0.0):
-        checking = workload.checking_seconds(spec)
-    assert workload.checking_seconds(spec) > checking

@@ -171,7 +171,7 @@ def test_a_pool_leaves_out_a_class_that_cannot_slash(
     request = replace(request, options=replace(request.options, crowdfund="14d", title="Open"))
     assert list_kinds(plan_job(request)) == [strong]
     with pytest.raises(ConfigError, match="needs slashing"):
-        require_judges(mixed.spec, request.market.describe_court(mixed.spec), terms.verifiers)
+        require_judges(mixed.spec, request.market.describe_court(mixed.spec), terms.verifier)
 
 
 @pytest.mark.parametrize("options", [{"local_steps": 4}, {"local_steps": 4, "round_seconds": 20}, {"local_steps": 50}])

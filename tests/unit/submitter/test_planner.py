@@ -22,7 +22,7 @@ from sentinel_market.train.planning.hyperparameters import choose_microbatch_siz
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 from testbed.machines import MACHINES
-from tests.unit.submitter.support import VERIFIERS, network, quote, sparse_model, summary_text
+from tests.unit.submitter.support import network, quote, sparse_model, summary_text
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def quote_texts(model: Path, **options: Any) -> Quote:
 
 
 def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Path]) -> None:
-    quoted = quote_texts(models["8B"], market=network("24gb"), verifiers=VERIFIERS)
+    quoted = quote_texts(models["8B"], market=network("24gb"))
     assert quoted.spec.training.precision == "bf16"
     assert stage_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80

@@ -121,7 +121,7 @@ def test_nobody_can_back_a_swarm_whose_cheats_cannot_be_slashed(opened: Quote) -
 def test_default_prices_are_not_called_high(opened: Quote) -> None:
     prices = compare(opened)
     assert not any(price.is_high for price in prices.values())
-    assert {name for name, price in prices.items() if not price.is_refundable} == {"start fees"}
+    assert {name for name, price in prices.items() if not price.is_refundable} == {"start fee"}
 
 
 @pytest.mark.slow
@@ -184,8 +184,8 @@ def test_the_proposal_states_a_pace_at_which_a_worker_earns_what_it_asks(opened:
     ("term", "name"),
     [
         ("price", "workers"),
-        ("verifier_price", "verifiers"),
-        ("start_fee", "start fees"),
+        ("verifier_price", "verifier"),
+        ("start_fee", "start fee"),
         ("storage_fee", "storage fee"),
     ],
 )

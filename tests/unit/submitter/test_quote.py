@@ -103,13 +103,13 @@ def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
 
 
 def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
-    quoted = quote(base, verifiers=VERIFIERS)
+    quoted = quote(base, verifier=VERIFIERS[1])
     assert max(map(len, str(quoted).splitlines())) <= 80
     for part in (
         "LoRA",
         "Read 400 rows",
         "--allow-workers",
-        *VERIFIERS,
+        VERIFIERS[1],
         "a backdoor could slip through",
         "At most",
     ):
@@ -163,9 +163,8 @@ def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
         ({"budget": "0"}, "use --budget"),
         ({"method": "lora"}, "has no weights, which LoRA"),
         ({"stages": 5}, "only 4 layers"),
-        ({"verifiers": VERIFIERS * 2}, "twice"),
-        ({"verifiers": VERIFIERS, "threshold": 1}, "threshold is 1; the number of verifiers allows 2 to 3"),
-        ({"verifiers": ["0x" + "0" * 40]}, "zero address"),
+        ({"allowed_workers": VERIFIERS * 2}, "twice"),
+        ({"allowed_workers": ["0x" + "0" * 40]}, "zero address"),
         ({"stake": "0.5"}, "stake is 0.5; .* 1 to"),
         ({"stake": "100"}, "stake is 100; .* the slot's pay"),
         ({"price": "1" + "0" * 20}, "price is 1"),

@@ -15,7 +15,7 @@ from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.submitter.quoting.quote import _check_periods
+from sentinel_market.submitter.quoting.quote import _check_times
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.utils.errors import ConfigError
 from testbed.machines import MACHINES
@@ -81,7 +81,7 @@ def test_a_fast_verifier_is_preferred() -> None:
     admitted = (online[0].account, fast.account)
     market = replace(request.market, admitted=admitted, online=(*online, fast))
     planned = plan_job(replace(request, market=market))
-    assert planned.verifier_accounts == (fast.account,)
+    assert planned.verifier == fast
     assert planned.spec.verification.num_audits == 20
 
 
@@ -89,7 +89,7 @@ def test_short_periods_get_a_warning() -> None:
     def warnings(grace_period: int, **options: Any) -> str:
         request = make_mixed_request(**options)
         planned, market = plan_job(request), replace(request.market, grace_period=grace_period)
-        return " ".join(_check_periods(planned, plan_terms(planned, request.options, market), market))
+        return " ".join(_check_times(planned, plan_terms(planned, request.options, market), market))
 
     assert not warnings(3 * 3600)
     assert "grace period" in warnings(600)

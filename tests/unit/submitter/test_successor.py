@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -10,7 +11,19 @@ import pytest
 from sentinel_market.cli.pool import find_newest_job
 from sentinel_market.submitter import successor, verify
 from sentinel_market.submitter.books import Books, sum_books
-from tests.unit.submitter.test_statement import FAILED, PENDING, make_statement
+from tests.unit.submitter.test_statement import FROZEN, HELD, RELEASED, make_statement
+
+
+def choose_start(monkeypatch: pytest.MonkeyPatch, kept: set[int], *, best: bool, **outcome: Any) -> int | None:
+    """Return the record from which a successor starts, after a closed job with four records. The second is the best."""
+    monkeypatch.setattr(successor, "CheckpointSource", lambda *_: Mock(is_stored=kept.__contains__))
+    numbers = [1, 2, 3, 4]
+    records = [Mock(total_steps=number, checkpoint=number) for number in numbers]
+    outcome = {"verdict": make_statement(RELEASED).verdict, "diverged": False} | outcome
+    history = Mock(records=records, checkpoint_records=numbers, job=Mock(lacks_verifier=True), **outcome)
+    history.find_best_round.return_value.number = 2
+    record = successor._choose_record(history, best=best)
+    return record.total_steps if record else None
 
 
 def test_a_repeated_request_finds_its_successor_unless_that_was_rejected() -> None:
@@ -29,18 +42,30 @@ def test_a_repeated_request_finds_its_successor_unless_that_was_rejected() -> No
 def test_a_successor_starts_from_a_kept_checkpoint_that_is_no_newer_than_the_wanted_one(
     monkeypatch: pytest.MonkeyPatch, kept: set[int], best: bool, expected: int | None
 ) -> None:
-    monkeypatch.setattr(successor, "CheckpointSource", lambda *_: Mock(is_stored=kept.__contains__))
-    records = {number: Mock(total_steps=number, checkpoint=number) for number in (1, 2, 3, 4)}
-    history = Mock(records=list(records.values()), checkpoint_records=list(records), job=Mock(lacks_verifiers=True))
-    history.find_best_round.return_value.number = 2
-    assert successor._choose_record(history, best=best) is records.get(expected or 0)
+    assert choose_start(monkeypatch, kept, best=best) == expected
+
+
+@pytest.mark.parametrize(
+    ("outcome", "expected"),
+    [
+        ({"verdict": make_statement(*[RELEASED] * 4, damaged=True).verdict}, 2),
+        ({"verdict": make_statement(*[FROZEN] * 4).verdict}, 2),
+        ({"diverged": True}, 2),
+        ({}, 4),
+    ],
+    ids=["damaged", "unreleased", "diverged", "closed"],
+)
+def test_a_damaged_jobs_successor_starts_from_the_best_checkpoint_unasked(
+    monkeypatch: pytest.MonkeyPatch, outcome: dict[str, Any], expected: int
+) -> None:
+    assert choose_start(monkeypatch, {1, 2, 3, 4}, best=False, **outcome) == expected
 
 
 def test_the_books_of_a_run_count_the_pledges_once() -> None:
     empty = Books(**{field.name: 0 for field in fields(Books)})
     first = replace(empty, budget=100, released=20, held=10, fees=2, refunded=67, unspent=1)
-    second = replace(empty, budget=60, released=50, verifiers=6, fees=4)
-    run = replace(empty, budget=100, released=70, held=10, verifiers=6, fees=6, refunded=5, unspent=3)
+    second = replace(empty, budget=60, released=50, verifier=6, fees=4)
+    run = replace(empty, budget=100, released=70, held=10, verifier=6, fees=6, refunded=5, unspent=3)
     assert sum_books([first, second], refunded=5) == run
 
 
@@ -59,12 +84,13 @@ def test_each_job_of_a_pool_stands_for_the_newest_one_with_a_step(monkeypatch: p
 @pytest.mark.parametrize("steps", [0, 4])
 def test_a_receipt_cannot_hide_an_earlier_job_that_has_failed(monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
     """The forger states the job as it was before its audits, and may also cut off its records."""
-    stated, actual = make_statement(*[PENDING] * 4), make_statement(*[FAILED] * 4)
-    earlier = Mock(job_number=1, steps=steps, statement=stated, audits=())
-    receipt = Mock(predecessors=[earlier], records=(), statement=actual, audits=(), warnings=tuple)
+    stated, actual = make_statement(*[HELD] * 4), make_statement(*[FROZEN] * 4)
+    earlier = Mock(job_number=1, steps=steps, statement=stated, audits=None)
+    receipt = Mock(predecessors=[earlier], records=(), statement=actual, audits=None, warnings=tuple)
     receipt.spec.start.steps = 4
     for name in ("find_changes", "differences_from_receipt", "differences_from_chain"):
         monkeypatch.setattr(verify, name, lambda *_: [])
+    monkeypatch.setattr(verify, "_describe_false_updates", lambda *_: [])
     monkeypatch.setattr(verify, "read_record", lambda _: Mock(files=()))
     monkeypatch.setattr(verify, "read_receipt", lambda _: receipt)
     monkeypatch.setattr(verify, "list_predecessors", lambda *_: [Mock(id=earlier.job_id, number=1)])

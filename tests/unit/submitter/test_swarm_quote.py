@@ -18,14 +18,13 @@ from lab.bench.swarm_price import (
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol import samples
+from sentinel_market.protocol import pay_waits
 from sentinel_market.protocol.costs import fees, storage
 from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.job import JobSpec, VerificationSection
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.submitter.quoting.quote import check_samples
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.amounts import format_amount
@@ -78,7 +77,7 @@ def test_the_jobs_of_the_paper_are_accepted(name: str, slots: int, verifier_gb: 
     assert terms.stages * terms.replicas == slots
     assert terms.steps == 16 * 5000
     assert plan.workload.verifier.host_bytes == verifier_gb * 10**9
-    assert find_storage_excess(plan.spec, 1, CoordinatorSettings(directory=tmp_path).caps) is None
+    assert find_storage_excess(plan.spec, CoordinatorSettings(directory=tmp_path).caps) is None
     assert plan.seconds < terms.deadline
     assert plan.seconds == pytest.approx(simulate(plan).seconds, rel=0.15)
 
@@ -142,8 +141,8 @@ def test_unequal_cards_keep_most_of_their_speed_as_quoted(replicas: int) -> None
     assert len(plan.workers) == replicas
     assert ideal_seconds(plan) / simulated.seconds > 0.5
     assert plan.seconds == pytest.approx(simulated.seconds, rel=0.05)
-    assert samples.count_samples(plan.spec, replicas) == pytest.approx(simulated.num_samples, rel=0.15)
-    assert samples.settling_seconds(plan.spec) == pytest.approx(simulated.settling_seconds, rel=0.25)
+    assert pay_waits.count_replays(plan.spec, replicas, 1) == pytest.approx(simulated.num_replays, rel=0.25)
+    assert pay_waits.settling_seconds(plan.spec) == pytest.approx(simulated.settling_seconds, rel=0.25)
 
 
 @pytest.mark.slow
@@ -202,38 +201,35 @@ def test_the_stake_is_a_days_pay_of_a_slot_and_can_be_raised_to_its_whole_pay(ho
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pace", [0.25, 2.0])
-def test_a_record_closes_the_samples_that_fit_a_round_and_at_least_one(pace: float) -> None:
-    request = make_scaling_request(8, [pace] * 8, round_seconds=1800)
-    plan = plan_job(request)
-    count, rounds = plan.spec.verification.samples_per_record, plan.spec.rounds
-    fitting = (rounds.seconds + rounds.record_seconds) / samples.replay_seconds(plan.spec)
-    assert (count > 1) == (fitting > 1) == (pace < 1)
-    assert fitting - 2 < count <= max(1, fitting)
-    assert plan_terms(plan, request.options, request.market).samples_per_record == count
+def test_too_few_devices_get_a_note_and_delay_only_the_pay() -> None:
+    few, enough = (quote(replicas=16, local_steps=5, steps=1600, market=network(num_devices=count)) for count in (1, 2))
+    assert "1 device for 16 slots, and one card for 8 slots is advised" in summary_text(few)
+    assert "is advised" not in summary_text(enough)
+    assert (few.spec, few.seconds) == (enough.spec, enough.seconds)
 
 
-def test_the_quote_warns_if_the_records_cannot_close_a_sample_of_each_slot() -> None:
-    quoted = quote(replicas=8, local_steps=1, steps=16)
-
-    def with_samples(count: int) -> JobSpec:
-        return replace(quoted.spec, verification=VerificationSection(samples_per_record=count))
-
-    [warning] = check_samples(with_samples(3))
-    assert "6 of the 8 workers" in warning
-    assert not check_samples(with_samples(4))
+def test_no_round_waits_for_the_replay_of_a_pay_period(home: JobPlan) -> None:
+    spec = replace(home.spec, training=replace(home.spec.training, eval_sequences=0))
+    slow = replace(home.workload, min_audit_seconds=1000)
+    assert slow.working_seconds(spec) == home.workload.working_seconds(spec)
 
 
-def test_a_verifier_is_paid_for_the_replay_of_each_sample(home: JobPlan) -> None:
+def test_a_verifier_is_paid_for_the_replay_of_each_pay_period(home: JobPlan) -> None:
     spec, workload = home.spec, home.workload
-    assert workload.count_audits(spec) >= simulate(home).num_samples * spec.training.local_steps
+    assert workload.count_audits(spec) >= simulate(home).num_replays * spec.training.local_steps
 
 
 @pytest.mark.slow
-def test_a_number_of_audits_is_for_a_single_replica() -> None:
-    with pytest.raises(ConfigError, match="--num-audits is 0"):
-        Options(replicas=2, num_audits=0)
-    assert continue_from(quote(steps=40, num_audits=4), replicas=2).spec.verification.num_audits == 0
+def test_a_swarm_has_five_periods_for_a_slot_unless_a_swarms_number_is_given() -> None:
+    assert continue_from(quote(steps=40, num_audits=4), replicas=2).spec.verification.num_audits == 5
+    assert continue_from(quote(steps=40, replicas=2, num_audits=0)).spec.verification.num_audits == 0
+
+
+@pytest.mark.slow
+def test_a_pools_rounds_are_short_by_default_and_are_quoted_with_their_whole_time() -> None:
+    tiny: dict[str, Any] = {"replicas": 2, "local_steps": 1, "steps": 40, "market": network(uplink=10**10)}
+    assert quote(**tiny, **POOL).spec.rounds.seconds < quote(**tiny).spec.rounds.seconds
+    assert quote(**tiny, round_seconds=600).seconds < 20 * 600 <= quote(**tiny, **POOL, round_seconds=600).seconds
 
 
 @pytest.mark.slow
@@ -297,9 +293,10 @@ def test_a_verifier_is_paid_the_gas_of_an_eighth_with_local_steps_and_else_of_ha
 ) -> None:
     spec, gas_price = with_replicas(home.spec, replicas), 10**12
     spec = replace(spec, training=replace(spec.training, steps=1600, local_steps=local_steps))
-    price = fees.min_verifier_price(spec, 1, gas_price, hourly_price=0, busy_seconds=0)
-    records = 1600 // (8 * local_steps) * fees.record_cost(spec, 1, gas_price, num_staffed=8)
-    assert 1600 * price == pytest.approx(records + fees.samples_cost(samples.count_priced_samples(spec), 1, gas_price))
+    price = fees.min_verifier_price(spec, gas_price, hourly_price=0, busy_seconds=0)
+    records = 1600 // (8 * local_steps) * fees.record_cost(spec, gas_price, num_staffed=8)
+    num_periods = max(pay_waits.count_periods(spec, count) for count in range(8, replicas + 1))
+    assert 1600 * price == pytest.approx(records + fees.settling_cost(spec, gas_price, num_transactions=num_periods))
 
 
 def test_the_storage_has_room_for_rounds_of_one_slow_worker(home: JobPlan) -> None:
@@ -340,8 +337,8 @@ def test_the_summary_shows_the_swarm() -> None:
     local = quote(replicas=4, local_steps=5, steps=400, batch_size=2)
     batch = f"global batch is {4 * local.spec.training.batch_size} sequences"
     waits = (
-        f"{format_duration(samples.pay_wait_seconds(local.spec))} for its pay",
-        f"{format_duration(samples.settling_seconds(local.spec))} after the end",
+        f"{format_duration(pay_waits.pay_wait_seconds(local.spec))} for its pay",
+        f"{format_duration(pay_waits.settling_seconds(local.spec))} after the end",
     )
     for part in ("20 rounds of up to 5 local steps", batch, "10 seconds for a round", *waits):
         assert part in summary_text(local)

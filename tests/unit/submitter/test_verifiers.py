@@ -1,4 +1,4 @@
-"""The quote chooses among the admitted verifiers, and offers terms that they and the workers accept."""
+"""The quote chooses among the admitted verifiers, and offers terms that its choice and the workers accept."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def quote(market: MarketState, model: Path | None = None, **options: Any) -> Quo
 )
 def test_the_least_loaded_verifier_is_chosen_unless_another_is_clearly_better(first: Listing, is_chosen: bool) -> None:
     second = verifier(92)
-    assert quote(online_market(WORKER, first, second)).terms.verifiers == ((first if is_chosen else second).account,)
+    assert quote(online_market(WORKER, first, second)).terms.verifier == (first if is_chosen else second).account
 
 
 def test_only_admitted_verifiers_are_chosen() -> None:
@@ -54,20 +54,23 @@ def test_only_admitted_verifiers_are_chosen() -> None:
     with pytest.raises(ConfigError, match="--local"):
         quote(market)
     with pytest.raises(ConfigError, match=stranger.account):
-        quote(market, verifiers=[stranger.account])
-    with pytest.raises(ConfigError, match="--num-verifiers"):
-        quote(online_market(WORKER, stranger), num_verifiers=2)
+        quote(market, verifier=stranger.account)
 
 
 def test_a_continuation_avoids_an_absent_verifier_if_it_can() -> None:
     gone, dearer = verifier(91), verifier(92, 100)
     first = quote(online_market(WORKER, gone))
     earlier = EarlierJob(
-        spec=first.spec, source=first.source, data=first.data, start=first.spec.start, blobs=(), absent=(gone.account,)
+        spec=first.spec,
+        source=first.source,
+        data=first.data,
+        start=first.spec.start,
+        blobs=(),
+        absent_verifier=gone.account,
     )
     for listings, expected in (((gone, dearer), dearer), ((gone,), gone)):
         continued = quote_continuation(earlier, {}, online_market(WORKER, *listings))
-        assert continued.terms.verifiers == (expected.account,)
+        assert continued.terms.verifier == expected.account
 
 
 @pytest.mark.slow
@@ -75,28 +78,28 @@ def test_a_private_model_goes_to_machines_that_have_named_the_submitter(tmp_path
     folder, named = sparse_model(tmp_path), {"private_submitters": (SUBMITTER,)}
     worker, willing = listing(2, 50, **named), verifier(92, 50, **named)
     quoted = quote(online_market(WORKER, worker, verifier(91), willing), folder)
-    assert quoted.terms.verifiers == (willing.account,)
+    assert quoted.terms.verifier == willing.account
     assert quoted.plan.workers == (worker,)
     with pytest.raises(ConfigError, match=f"--private-for {SUBMITTER}"):
-        quote(online_market(worker, verifier(91)), folder, verifiers=[verifier(91).account])
+        quote(online_market(worker, verifier(91)), folder, verifier=verifier(91).account)
 
 
-def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> None:
-    team = (verifier(91), verifier(92, 500))
-    market = online_market(WORKER, *team, gas_price=UNIT, storage_price=UNIT)
-    quoted = quote(market, num_verifiers=2)
+def test_the_named_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> None:
+    dearer = verifier(92, 500)
+    market = online_market(WORKER, verifier(91), dearer, gas_price=UNIT, storage_price=UNIT)
+    quoted = quote(market, verifier=dearer.account.lower())
     spec, terms = quoted.spec, quoted.terms
-    for member in team:
-        require_fair_terms(
-            spec,
-            terms,
-            hourly_price=member.hourly_price,
-            paid_seconds=machines.verifier_seconds(spec, member.machine),
-            start_seconds=machines.workload_on(spec, member.machine).validation_seconds(spec),
-            gas_price=market.gas_price,
-        )
+    require_fair_terms(
+        spec,
+        terms,
+        hourly_price=dearer.hourly_price,
+        paid_seconds=machines.verifier_seconds(spec, dearer.machine),
+        start_seconds=machines.verifier_start_seconds(spec, dearer.machine),
+        gas_price=market.gas_price,
+    )
+    assert terms.verifier == dearer.account
     assert terms.deposit == market.min_deposit
-    assert terms.storage_fee >= fees.storage_fee(spec, 2, terms.deadline, market.storage_price) > 0
+    assert terms.storage_fee >= fees.storage_fee(spec, terms.deadline, market.storage_price) > 0
 
 
 def test_the_quote_splits_its_price_and_takes_the_gas_out_of_the_verifiers_pay() -> None:
@@ -106,8 +109,8 @@ def test_the_quote_splits_its_price_and_takes_the_gas_out_of_the_verifiers_pay()
     cost, terms = priced.cost, priced.terms
     assert free.cost.gas == 0 < cost.gas
     assert cost.workers == terms.price * terms.steps
-    assert 0 <= cost.verifiers - free.cost.verifiers < terms.steps  # The price of each step is rounded up.
-    assert cost.fees == terms.storage_fee + (cost.workers + cost.verifiers + cost.gas) // 50
+    assert 0 <= cost.verifier - free.cost.verifier < terms.steps  # The price of each step is rounded up.
+    assert cost.fees == terms.storage_fee + (cost.workers + cost.verifier + cost.gas) // 50
     assert str(cost) in " ".join(str(priced).split())
 
 

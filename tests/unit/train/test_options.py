@@ -14,7 +14,7 @@ from pydantic import Field
 
 from sentinel_market.cli.options import OptionFlag, collect_values, format_flags
 from sentinel_market.cli.tune import continue_job, tune
-from sentinel_market.engine.config.fields import OPTIMIZER, get_options, option
+from sentinel_market.engine.config.fields import OPTIMIZER, OptionsError, get_options, option
 from sentinel_market.engine.config.spec import TrainingSection
 from sentinel_market.submitter import Options
 from sentinel_market.train.options import TrainOptions
@@ -60,7 +60,8 @@ def test_the_help_has_the_main_flags_and_points_to_all(command: click.Command, c
     def read_flags(help_flag: str) -> set[str]:
         output = CliRunner().invoke(command, [help_flag]).output
         assert "--help-all" in output
-        return set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", output, re.MULTILINE))
+        options = output.partition("Common options:")[2]  # A line of the description may also begin with a flag.
+        return set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", options, re.MULTILINE))
 
     main_flags = read_flags("--help")
     assert len(main_flags) == count
@@ -93,7 +94,9 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"bits": 3}, "bits is 3; it must be one of 1, 2, 4, 8, 32"),
         ({"target_modules": 7}, "target_modules is 7; it must be a list of strings"),
         ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
-        ({"verifiers": ["bob"]}, "verifiers is ['bob']; it must be a list of addresses"),
+        ({"allowed_workers": ["bob"]}, "allowed_workers is ['bob']; it must be a list of addresses"),
+        ({"verifier": [ADDRESS]}, f"verifier is ['{ADDRESS}']; it must be one address"),
+        ({"verifiers": [ADDRESS]}, "verifiers was removed after release 0.29, because a job has one verifier; leave"),
         ({"name": "a/b"}, "name is 'a/b'; it must be up to 64 letters"),
         ({"learning_rate": 0.1, "min_learning_rate": 0.2}, "min_learning_rate is 0.2; it must be"),
         ({"steps": 5, "warmup_steps": 6.0}, "warmup_steps is 6.0; it must be an integer"),
@@ -141,6 +144,19 @@ def test_a_repeated_flag_keeps_all_its_items() -> None:
     assert parse() == {}
 
 
+def test_a_second_verifier_is_refused() -> None:
+    with pytest.raises(ConfigError, match="it must be one address"):
+        parse("--verifier", ADDRESS, "--verifier", "0x" + "2" * 40)
+
+
+def test_removed_options_get_one_sentence_for_each_reason() -> None:
+    with pytest.raises(OptionsError) as raised:
+        Options.from_values({"threshold": 2, "beta": 0.1, "num_verifiers": 3})
+    committee, grpo = raised.value.problems
+    assert re.fullmatch("threshold, num_verifiers were removed .* one verifier; .* --verifier ADDRESS", committee)
+    assert re.match("beta was removed .* GRPO", grpo)
+
+
 def test_formatted_flags_give_the_same_options() -> None:
-    options = Options(metrics=("exact", "number"), budget="0.5", verifiers=(ADDRESS,))
+    options = Options(metrics=("exact", "number"), budget="0.5", verifier=ADDRESS)
     assert Options(**parse(*format_flags(options, get_options(Options)))) == options

@@ -7,15 +7,16 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import Domain, LeaseId, Report, Slash, pad_address
-from sentinel_market.protocol.messages import ReplayProof, ReportMessage, RulingMessage, Signed, sign_message
+from sentinel_market.protocol.messages import Finding, ReplayProof, ReportMessage, RulingMessage, Signed, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.verification.cases import collect_cases, derive_replay_key, prove_replay
 
 JOB = "1" * 64
 REPORTER, JUDGE, OTHER = (SigningKey(bytes([number]) * 32) for number in (1, 2, 3))
 REPLAY_KEY = derive_replay_key("7" * 64)
-DOMAIN = Domain(chain_id=1, market=OTHER.address, court=OTHER.address)
+DOMAIN = Domain(chain_id=1, court=OTHER.address)
 REPORT = Report(
     job=JOB,
     accused=LeaseId(0, 1),
@@ -35,7 +36,10 @@ def sign(key: SigningKey, report: Report) -> str:
 
 
 def publish(report: Report = REPORT, signer: SigningKey = REPORTER) -> Signed[Any]:
-    return sign_message(REPORTER, ReportMessage(job=JOB, report=report, signature=sign(signer, report)))
+    finding = Finding(accused=report.accused, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason="")
+    return sign_message(
+        REPORTER, ReportMessage(job=JOB, report=report, signature=sign(signer, report), finding=finding)
+    )
 
 
 def rule(

@@ -9,7 +9,7 @@ import pytest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.job import RoundsSection, VerificationSection
 from sentinel_market.protocol.rounds import audit_rate, audited_share
-from sentinel_market.verification.draw import draw_ticket, is_drawn
+from sentinel_market.verification.draw import is_drawn
 from testbed.models import make_job_spec
 
 MODEL = ModelSection(name="any")
@@ -46,13 +46,3 @@ def test_the_share_counts_the_last_audit_of_each_round() -> None:
     assert audited_share(replace(spec, verification=VerificationSection(num_audits=0))) == pytest.approx(0.1)
     assert audited_share(spec) == pytest.approx(audit_rate(spec) + 0.1, abs=1e-3)
     assert audited_share(replace(spec, verification=VerificationSection(audit="all"))) == 1
-
-
-@pytest.mark.parametrize("steps", [(1, 1, 1, 1), (1, 9), (6, 3, 1)])
-def test_an_update_has_the_lowest_ticket_in_proportion_to_its_steps(steps: tuple[int, ...]) -> None:
-    wins = [0] * len(steps)
-    for number in range(2000):
-        tickets = [draw_ticket(number.to_bytes(32), str(update), count) for update, count in enumerate(steps)]
-        wins[tickets.index(min(tickets))] += 1
-
-    assert [count / 2000 for count in wins] == pytest.approx([count / sum(steps) for count in steps], abs=0.03)

@@ -1,4 +1,4 @@
-"""The history of the EMA check that a finding or a vote carries."""
+"""The history of the EMA check that a finding or a round's message carries."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_round_has_a_bounded_summary_that_keeps_the_outlier(num_stages: int, n
     assert summarize_round([]) == ()
 
 
-def test_a_vote_publishes_the_cosine_of_a_middle_stage() -> None:
+def test_a_rounds_message_publishes_the_cosine_of_a_middle_stage() -> None:
     log, _ = log_steps([[make_update(1), make_update(-1)]])
     (history,) = summarize_round([log])
     assert history.stage == 1

@@ -30,12 +30,6 @@ def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def keeps_newest(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Rigs the draw. A sample keeps its first update, or its newest at the verifiers whose accounts a test adds."""
-    accounts: set[str] = set()
-
-    def replaces(reservoir: Any, *_: Any) -> bool:
-        return reservoir._session.participant.account in accounts
-
-    monkeypatch.setattr("verifier.audits.reservoir.Reservoir._replaces", replaces)
-    return accounts
+def keeps_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rigs the draw, so that each pay period keeps its first update."""
+    monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: False)

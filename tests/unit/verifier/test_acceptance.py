@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -16,15 +15,10 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.utils.errors import ConfigError
 from testbed.machines import MACHINES
 from tests.unit.protocol.support import make_spec
-from tests.unit.worker.support import (
-    CONTACT_SECONDS,
-    VERIFIERS,
-    accepted_job,
-    verifier_status,
-)
+from tests.unit.worker.support import accepted_job
 from verifier.jobs import acceptance
 from verifier.jobs.acceptance import require_fair_terms, require_room
-from verifier.jobs.capacity import Candidate, Resources, choose_jobs, has_threshold, queue_position
+from verifier.jobs.capacity import Candidate, Resources, choose_jobs, queue_position
 
 
 def candidate(number: int, size: int, *, is_training: bool = False) -> Candidate:
@@ -51,13 +45,13 @@ def test_a_job_is_refused_if_it_never_fits_or_the_queue_outlasts_it() -> None:
 @pytest.mark.parametrize("short", [None, "verifier_price", "start_fee", "timeout_seconds"])
 def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short: str | None) -> None:
     spec, costs = make_spec(stages=2), {"gas_price": 10**9, "hourly_price": 10**9}
-    price = fees.min_verifier_price(spec, 1, **costs, busy_seconds=10)
+    price = fees.min_verifier_price(spec, **costs, busy_seconds=10)
     spec = replace(
         spec, rounds=replace(spec.rounds, timeout_seconds=STALL_TIMEOUT_SECONDS + (short == "timeout_seconds"))
     )
     least = {
         "verifier_price": fees.divide_up(4 * price, 5),
-        "start_fee": fees.divide_up(4 * fees.min_start_fee(spec, 1, **costs, start_seconds=5), 5),
+        "start_fee": fees.divide_up(4 * fees.min_start_fee(spec, **costs, start_seconds=5), 5),
     }
     terms = replace(accepted_job(stages=2).terms, **{name: least[name] - (name == short) for name in least})
     subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)
@@ -84,22 +78,11 @@ def test_only_the_swarm_of_a_pool_is_refused_without_slashing(
         acceptance.inspect_job(participant, job, spec, policy)
 
 
-def test_only_verifiers_in_contact_and_in_the_right_state_count_for_the_threshold() -> None:
-    def can_sign(*statuses: Any) -> bool:
-        job = accepted_job(verifiers=3)
-        return has_threshold(job, statuses, ["working"], account=VERIFIERS[0], contact_seconds=CONTACT_SECONDS)
-
-    assert can_sign(verifier_status("working", 1, age=CONTACT_SECONDS))
-    assert not can_sign(verifier_status("working", 1, age=CONTACT_SECONDS + 1))
-    assert not can_sign(verifier_status("working", 0), verifier_status("queued", 1))
-
-
 def test_jobs_are_queued_by_the_time_at_which_their_first_replica_was_complete() -> None:
     job = accepted_job([0, 1, 2], stages=2, replicas=2)
     held = [replace(slot, newest=replace(slot.newest, claimed_at=10 + n)) for n, slot in enumerate(job.slots[:3])]
     job = replace(job, slots=(*held, job.slots[3]))
 
-    assert queue_position(job, has_verifiers=True) == (11, 1)
-    assert queue_position(job, has_verifiers=False) == (math.inf, 1)
-    assert queue_position(accepted_job([0], stages=2), has_verifiers=True) == (math.inf, 1)
-    assert queue_position(replace(job, closes_at=0), has_verifiers=True) == (math.inf, 1)
+    assert queue_position(job) == (11, 1)
+    assert queue_position(accepted_job([0], stages=2)) == (math.inf, 1)
+    assert queue_position(replace(job, closes_at=0)) == (math.inf, 1)

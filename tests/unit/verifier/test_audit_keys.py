@@ -77,17 +77,15 @@ def test_the_first_of_two_wrong_keys_is_blamed_whichever_is_drawn(
     assert job.dropped == {FIRST}
 
 
-@pytest.mark.slow
-def test_peers_confirm_a_wrong_key_that_one_verifier_draws(start_job: StartJob, keeps_newest: set[str]) -> None:
-    job = start_job(replicas=2, local_steps=2, steps=80, num_verifiers=3)
-    keeps_newest.add(job.parties[0].account)
-    job.train_round()
+def test_a_wrong_key_in_a_pay_period_freezes_the_pay_and_is_not_reported(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=2, num_audits=100)
     job.train(change=state_key(WRONG))
     job.train(replica=1)
     job.train_round()
 
-    assert [finding.accused for finding in job.findings] == [FIRST] * 3
+    assert [finding.accused for finding in job.findings] == [FIRST]
     assert job.records[-1].faulty == (FIRST,)
+    assert job.snapshot.job.payroll.steps.frozen == 2
     assert job.reported == []
 
 

@@ -14,9 +14,17 @@ import torch
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import (
+    DivergedMessage,
+    Reason,
+    ReportMessage,
+    RoundMessage,
+    StepMessage,
+    TensorMessage,
+    UpdateMessage,
+)
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import DeviceError, ProcessFailedError
+from sentinel_market.utils.errors import DeviceError, ProcessFailedError, TransactionRejectedError
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.ema_check import EmaFlag
 from sentinel_market.verification.ema_metrics import TensorStream
@@ -59,7 +67,7 @@ def choose_round_audit(monkeypatch: pytest.MonkeyPatch, number: int) -> Mock:
 def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
     """Let the workers publish their first step, and return it as the verifier's checker gets it."""
     job.train(settle=False, **options)
-    verifier, snapshot = job.verifiers[0], job.snapshot
+    verifier, snapshot = job.verifier, job.snapshot
     (replica,) = snapshot.plan.replicas
     verifier.session.sync()
     collector = StepCollector(
@@ -76,12 +84,12 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
 
 
 def new_checker(job: ScriptedJob) -> StepChecker:
-    context = job.verifiers[0].context
+    context = job.verifier.context
     return StepChecker(
         job.spec,
         context.process.stages_by_class,
         context.qualifying_steps,
-        folder=job.parties[0].directory / JOB / "audits",
+        folder=job.party.directory / JOB / "audits",
         proofs=context.checker.proofs,
     )
 
@@ -97,16 +105,16 @@ def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> l
 def test_an_honest_round_costs_the_first_audit_and_one_more(start_job: StartJob, stages: int) -> None:
     job = start_job(stages=stages, batch_size=4)
     job.train(3)
-    assert job.verifiers[0].num_runs == [1] * stages
+    assert job.verifier.num_runs == [1] * stages
     assert job.paid_steps() == 0
 
     states = job.train()
 
-    assert job.verifiers[0].num_runs == [2] * stages
+    assert job.verifier.num_runs == [2] * stages
     assert [job.paid_steps(lease) for lease in job.workers] == [4] * stages
     assert job.records[-1].checkpoint == digest_checkpoint(states)
     assert job.list_proven() in [[0, cursor] for cursor in (1, 2, 3)]
-    distances = [history for history in job.last_vote.ema if history.metric == "l1"]
+    distances = [history for history in job.last_round.ema if history.metric == "l1"]
     assert {point[0] for history in distances for point in history.points} == {1, 2, 3}
     assert not job.findings
 
@@ -118,7 +126,6 @@ def test_a_false_first_step_is_a_drop_and_no_violation(start_job: StartJob, capl
     assert causes(job) == [(FIRST, 0, Trigger.QUALIFYING_STEP)]
     assert job.dropped == {FIRST}
     assert job.reported == []
-    assert job.findings[0].evidence is None
     assert job.records[-1].roster == (GAP, SECOND)
     assert "Compare the machines." in caplog.messages
 
@@ -157,7 +164,7 @@ def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJo
     assert "norm" in job.findings[0].details
     assert job.paid_steps() == 4
     assert job.records[-1].checkpoint == job.records[-2].checkpoint
-    assert job.last_vote.drops == (Reason(cause=Cause.FAULT, details=job.findings[0].reason),)
+    assert job.last_round.drops == (Reason(cause=Cause.FAULT, details=job.findings[0].reason),)
 
 
 @pytest.mark.slow
@@ -211,8 +218,7 @@ def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, m
     job, learn = start_job(), Mock(wraps=checker.update_baselines)
     monkeypatch.setattr(checker, "update_baselines", learn)
     job.train(2)
-    job.accuse(job.parties[0], cursor=1)  # The round is checked again.
-    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
+    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})  # The round is checked again.
 
     assert [len(call.args[0]) for call in learn.call_args_list] == [0, 2]
 
@@ -221,7 +227,7 @@ def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
     assert job.list_proven() == [0, 1, 2, 3]
-    assert job.verifiers[0].num_runs == [4]
+    assert job.verifier.num_runs == [4]
 
     job.train(lies=SMALL_LIE)
 
@@ -229,7 +235,7 @@ def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
     assert job.reported == [FIRST]
 
 
-def test_each_verifier_draws_by_a_secret_of_its_own(start_job: StartJob) -> None:
+def test_the_verifier_draws_by_a_secret(start_job: StartJob) -> None:
     job = start_job(num_audits=25)
     step, own = collect_first_step(job), new_checker(job)
     draws = list_draws(own, step)
@@ -255,7 +261,7 @@ def test_the_secret_comes_from_the_system_and_draws_at_the_rate_of_the_job(
     assert any(expected)
 
 
-def test_each_verifier_screens_rows_of_its_own(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_verifier_screens_secret_rows(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job, run_ema_check = start_job(), Mock(wraps=checker.run_ema_check)
     step, own = collect_first_step(job), new_checker(job)
     monkeypatch.setattr(checker, "run_ema_check", run_ema_check)
@@ -286,10 +292,10 @@ def test_the_last_audit_covers_all_stages_whatever_was_drawn(
     choose_round_audit(monkeypatch, 3)
     job = start_job(stages=2)
     job.train(3)
-    assert job.verifiers[0].num_runs == [2, 1]
+    assert job.verifier.num_runs == [2, 1]
 
     job.train()
-    assert job.verifiers[0].num_runs == [3, 2]
+    assert job.verifier.num_runs == [3, 2]
     assert job.list_proven(SECOND) == [0, 3]
 
 
@@ -318,21 +324,6 @@ def test_small_lies_are_found_before_the_record_without_any_draw(start_job: Star
     assert job.reported == [FIRST]
 
 
-def test_a_step_that_comes_after_a_vote_gets_an_audit_of_its_own(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: step.endswith("/1"))
-    choose_round_audit(monkeypatch, 1)
-    job = start_job(num_verifiers=2, rounds=replace(ROUNDS, steps=10, seconds=5))
-    job.verifiers[1].is_active = False
-    job.train(3)
-    job.wait(6)  # The verifier votes for three steps, but the record lacks a signature.
-
-    job.train(lies=SMALL_LIE)
-
-    assert causes(job) == [(FIRST, 3, Trigger.RANDOM_AUDIT)]
-
-
 def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_job: StartJob) -> None:
     job = start_job(rounds=LONG_ROUNDS)
     job.train()
@@ -340,22 +331,48 @@ def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_jo
     job.train()
     job.train(change=spoil(loss=1))
 
-    assert causes(job) == [(FIRST, 3, Trigger.RULE), (FIRST, 1, Trigger.FOLLOW_UP)]
-    assert [bool(finding.evidence) for finding in job.findings] == [False, True]
+    assert causes(job) == [(FIRST, 1, Trigger.FOLLOW_UP)]
+    assert job.reported == [FIRST]
     assert job.paid_steps() == 0
 
 
-def test_only_a_verifier_can_accuse_a_step_and_an_honest_worker_is_paid(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3, stages=2)
+def test_the_steps_of_an_accused_worker_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
+    job = start_job()
     job.train(2)
-    job.accuse(job.workers[SECOND], cursor=1)
-    assert job.verifiers[0].num_runs == [1, 1]
+    job.verifier.stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
+    job.train(change=spoil(loss=1))
 
-    job.accuse(job.parties[2], cursor=1)
-    assert job.verifiers[0].num_runs == [2, 1]
-    job.train(2)
-    assert job.paid_steps() == 4
-    assert job.dropped == set()
+    assert job.records[-1].last
+    assert job.paid_steps() == 1  # Only the first step has passed an audit.
+
+
+def test_a_step_that_comes_after_a_rounds_message_gets_an_audit_of_its_own(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    choose_round_audit(monkeypatch, 1)
+    job = start_job(rounds=replace(ROUNDS, steps=10, seconds=5))
+    job.chain.close_round = Mock(side_effect=TransactionRejectedError("InsufficientGas", "it lacks gas"))
+    job.train(3)
+    job.wait(6)
+    assert job.messages(RoundMessage)[-1].record.cursors == (3,)
+
+    job.train(lies=SMALL_LIE)
+    job.chain.close_job(JOB)  # The round is decided anew.
+    job.settle()
+
+    assert causes(job) == [(FIRST, 3, Trigger.RANDOM_AUDIT)]
+
+
+@pytest.mark.parametrize("is_violation", [True, False])
+def test_a_finding_reaches_the_rounds_message_and_any_report(start_job: StartJob, is_violation: bool) -> None:
+    job = start_job(audit="all")
+    job.train()
+    job.train(**{"lies": SMALL_LIE} if is_violation else {"change": spoil(loss=1)})
+
+    (finding,) = job.last_round.findings
+    assert (finding.accused, finding.cursor) == (FIRST, 1)
+    assert job.last_round.drops == (Reason(cause=Cause.FAULT, details=finding.reason),)
+    assert [report.finding for report in job.messages(ReportMessage)] == [finding] * is_violation
 
 
 @pytest.mark.slow
@@ -431,7 +448,7 @@ def test_a_second_copy_of_a_key_is_named_as_the_reason(start_job: StartJob) -> N
     job.train(change=sign_twice)
     job.train()
 
-    assert job.last_vote.drops == (Reason(cause=Cause.FAULT, details=SECOND_COPY),)
+    assert job.last_round.drops == (Reason(cause=Cause.FAULT, details=SECOND_COPY),)
     assert job.paid_steps() == 1
     assert job.reported == []
 
@@ -447,6 +464,21 @@ def test_a_gradient_that_the_optimizer_cannot_apply_is_refused(
     assert job.dropped == {FIRST}
     assert job.reported == []
     assert job.findings[0].cursor == 1
+
+
+def test_a_worker_cannot_withdraw_a_report_of_divergence(start_job: StartJob) -> None:
+    job = start_job()
+    job.train()
+
+    def diverge_first(message: UpdateMessage) -> UpdateMessage:
+        fields = {name: getattr(message, name) for name in StepMessage.model_fields}
+        job.post(job.workers[FIRST], DivergedMessage(**fields))
+        return message
+
+    job.train(change=diverge_first)
+
+    assert job.dropped == {FIRST}
+    assert job.paid_steps() == 1
 
 
 def test_a_false_report_of_divergence_drops_the_worker_and_does_not_end_the_job(start_job: StartJob) -> None:
@@ -472,7 +504,7 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
     assert job.records[-1].last
     assert job.paid_steps() == 3
     assert job.dropped == set()
-    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
     assert job.records[-1].checkpoint == digest_checkpoint(states)
     assert len(job.list_proven()) == 3  # A false step could have led there.
 
@@ -480,7 +512,7 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
 def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_job: StartJob) -> None:
     job, factors = start_job(audit="all"), itertools.count(2)
     job.train()
-    job.verifiers[0].stages[0].lie = ("gradient", lambda gradient: gradient / next(factors))
+    job.verifier.stages[0].lie = ("gradient", lambda gradient: gradient / next(factors))
     job.train()
 
     assert job.records[-1].last
@@ -501,29 +533,16 @@ def test_a_verifier_ends_the_job_only_after_three_failures_of_its_process(start_
             raise ProcessFailedError("its process has crashed")
         return gradient
 
-    job.verifiers[0].stages[0].lie = ("gradient", crash)
+    job.verifier.stages[0].lie = ("gradient", crash)
     job.train(3)
 
     assert (job.records[-1].last, job.paid_steps()) == {2: (False, 4), 3: (True, 1)}[failures]
     assert not job.dropped
 
 
-@pytest.mark.slow
-def test_the_steps_of_an_accused_worker_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
-    job = start_job(replicas=2)
-    job.train(replica=1)
-    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
-    job.train(settle=False)
-    job.accuse(job.parties[0], SECOND)
-
-    assert job.records[-1].last
-    assert job.paid_steps(SECOND) == 0
-    assert job.dropped == set()
-
-
 def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_job()
-    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
+    job.verifier.stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
     monkeypatch.setattr("verifier.jobs.loop.require_working_devices", Mock(side_effect=DeviceError("it is broken")))
 
     with pytest.raises(DeviceError):
@@ -533,7 +552,7 @@ def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypat
 def test_a_replay_that_overflows_is_a_violation(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train()
-    job.verifiers[0].stages[0].lie = ("gradient", overflow)
+    job.verifier.stages[0].lie = ("gradient", overflow)
     job.train()
 
     assert job.dropped == {FIRST}
@@ -557,7 +576,7 @@ def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
 def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: StartJob, damage: str) -> None:
     job = start_job(audit="all")
     job.train()
-    (path,) = (job.parties[0].directory / JOB / "qualifying_steps").glob(damage)
+    (path,) = (job.party.directory / JOB / "qualifying_steps").glob(damage)
     path.write_bytes(b"damaged")
     job.train(lies=SMALL_LIE)
 
@@ -567,8 +586,7 @@ def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: St
 
 @pytest.mark.slow
 def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_checked(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=2)
-    job.verifiers[1].is_active = False
+    job = start_job()
     job.train()
     job.train(lies=SMALL_LIE)
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
@@ -577,23 +595,8 @@ def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_che
     assert job.reported == [FIRST]
 
 
-@pytest.mark.slow
-def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(start_job: StartJob) -> None:
-    job = start_job(replicas=2, num_verifiers=2)
-    job.verifiers[1].is_active = False
-    job.train(replica=1)
-    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
-    job.train(settle=False)
-    job.accuse(job.parties[1], FIRST)
-    assert job.messages(VoteMessage)[-1].record.cursors == (0, 1)
-
-    job.accuse(job.parties[1], SECOND)
-
-    assert job.messages(VoteMessage)[-1].record.cursors == (0, 0)
-
-
 @pytest.mark.parametrize(
-    "failing", ["verifier.steps.checker.StepChecker._make_fault", "verifier.court.reporter.Reporter.publish"]
+    "failing", ["verifier.steps.checker.StepChecker._make_fault", "verifier.court.reporter.Reporter.accuse"]
 )
 def test_a_false_step_that_was_found_before_a_crash_is_audited_again(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, failing: str
@@ -604,7 +607,7 @@ def test_a_false_step_that_was_found_before_a_crash_is_audited_again(
     choose_round_audit(monkeypatch, 1)
     with monkeypatch.context() as patch:
         patch.setattr(failing, Mock(side_effect=OSError("the disk is full")))
-        job.verifiers[0].context.checker.is_drawn = lambda message: message.cursor == 6
+        job.verifier.context.checker.is_drawn = lambda message: message.cursor == 6
         with pytest.raises(OSError, match="full"):
             job.train(lies=SMALL_LIE)
 

@@ -23,7 +23,6 @@ from tests.unit.verifier.test_judging import (
     SEND_SECONDS,
     TURN_SECONDS,
     Bench,
-    admit,
     catch_cheat,
     outcomes,
     post_report,
@@ -55,9 +54,9 @@ def show_to_owner(job: ScriptedJob) -> str:
 
 def assert_only_a_replay_slashes(job: ScriptedJob) -> None:
     """A lazy judge upholds first, and the reporter gets the time to use that. Then an honest judge is admitted."""
-    lazy = admit(job)
+    lazy = job.add_judge()
     post_ruling(job, lazy, "upheld")
-    reporter = Bench(job, job.parties[0]).advance()
+    reporter = Bench(job, job.party).advance()
     job.clock.advance(SEND_SECONDS)
     reporter.advance()
     assert job.chain.slashes == []
@@ -119,7 +118,7 @@ def test_nothing_public_holds_the_secret_after_a_successor_has_signed_the_true_s
 def test_a_copied_proof_is_no_second_countersignature(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
     job.chain.deployment.countersignatures = 2
-    first, lazy = Bench(job).advance(), admit(job)
+    first, lazy = Bench(job).advance(), job.add_judge()
     post_ruling(job, lazy, "upheld", proof=job.messages(RulingMessage)[0].proof)
     first.advance()
     assert job.chain.slashes == []
@@ -147,7 +146,7 @@ def test_four_verifiers_slash_with_two_countersignatures_while_one_is_away(start
 
 def test_a_judge_that_sends_the_slash_itself_without_a_ruling_is_shown(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
-    case, lazy = read_case(job), admit(job)
+    case, lazy = read_case(job), job.add_judge()
     job.chain.slash(case.report, bytes.fromhex(case.signature), {lazy.account: lazy.key.sign(bytes.fromhex(case.id))})
 
     assert f"{lazy.account}, but the coordinator holds no proof" in show_to_owner(job)
@@ -155,7 +154,7 @@ def test_a_judge_that_sends_the_slash_itself_without_a_ruling_is_shown(start_job
 
 def test_a_report_with_a_wrong_address_makes_no_judge_look_blind(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
-    index, reporter = job.storage.blobs[read_case(job).report.evidence], job.parties[0]
+    index, reporter = job.storage.blobs[read_case(job).report.evidence], job.party
     job.storage.feed.clear()
     post_report(job, reporter, index, violation=pad_address(reporter.key.address))
     Bench(job).advance()

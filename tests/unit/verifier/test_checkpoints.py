@@ -70,7 +70,7 @@ def test_no_record_follows_a_saved_checkpoint_until_it_has_arrived(start_job: St
 def test_a_rebuild_switches_to_a_checkpoint_that_replaces_its_updates(start_job: StartJob) -> None:
     job = start_job(rounds=SHORT_ROUNDS)
     (state,) = job.train(2)
-    source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
+    source = CheckpointSource(job.party.coordinator, JOB, job.spec)
 
     def prune() -> None:
         job.storage.blobs[digest_blob(state.to_bytes())] = state.to_bytes()
@@ -104,7 +104,7 @@ def test_the_verifier_restores_what_the_coordinator_has_lost(start_job: StartJob
 def test_a_verifier_that_has_lost_its_disk_catches_up(start_job: StartJob) -> None:
     job = start_job(rounds=SHORT_ROUNDS)
     job.train(2)
-    shutil.rmtree(job.parties[0].directory)
+    shutil.rmtree(job.party.directory)
     job.restart_verifier()
     states = job.train(2)
 
@@ -118,7 +118,7 @@ def test_the_job_waits_with_a_reason_while_checkpoints_are_refused(start_job: St
     job.storage.max_blob_bytes = limit = max(map(len, job.storage.blobs.values()))  # Only updates fit.
     job.settle()
     job.train(2)
-    while job.storage.statuses[job.parties[0].key.address][0].reason != f"the limit is {limit:,}":
+    while job.storage.statuses[job.party.key.address][0].reason != f"the limit is {limit:,}":
         time.sleep(0.01)  # The upload runs in a thread.
         job.settle()
 
@@ -134,11 +134,11 @@ def test_a_verifier_uploads_the_newest_checkpoint_and_leaves_a_job_without_worke
     job.train(2)
     job.train(lies=SMALL_LIE)
     job.wait(CONTACT_SECONDS // 2)
-    assert job.verifiers[0].is_active
+    assert job.verifier.is_active
     assert job.uploaded_steps == set()
 
     job.wait(2)
-    assert not job.verifiers[0].is_active
+    assert not job.verifier.is_active
     assert job.uploaded_steps == {2}
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from lab.attacks.weights import CHEAP_WEIGHTS, make_cheap
+from lab.attacks.weights import make_cheap
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
@@ -21,13 +21,13 @@ from sentinel_market.engine.steps.merge import OUTER_MOMENTUM
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.engine.values.batches import make_batch
-from sentinel_market.protocol.causes import Cause, Trigger
-from sentinel_market.protocol.messages import VoteMessage
-from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.utils.errors import ChainUnavailableError
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.messages import RoundMessage
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, StepTotals
 from testbed.corpus import small_llama
 from testbed.scripted_job import ROUNDS, ScriptedJob, scale
 from tests.support.variants import soak
+from tests.unit.verifier.pay import hold_replays, skip_time
 from verifier.audits.auditor import Auditor
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.weights import WeightsCheck
@@ -69,28 +69,18 @@ def plan_last_move(kind: str, stage: int = 0, num_stages: int = 1) -> LastMove:
     return LastMove(Checkpoint.from_weights(goal + DISTANCE * signs), signs, goal)
 
 
-def hold_replays(job: ScriptedJob) -> None:
-    for verifier in job.verifiers:
-        verifier.replays.is_held = True
-
-
 def finish_replays(job: ScriptedJob) -> None:
-    for verifier in job.verifiers:
-        verifier.replays.is_held = False
+    job.verifier.replays.is_held = False
     job.wait(12)
 
 
 def has_ended_as_damaged(job: ScriptedJob) -> bool:
-    last_votes = [vote for vote in job.messages(VoteMessage) if vote.record == job.records[-1] and vote.record.last]
-    return any(vote.failure and vote.failure.cause is Cause.DAMAGED for vote in last_votes)
-
-
-def list_outcomes(job: ScriptedJob) -> list[Outcome]:
-    return [sample.outcome for sample in job.chain.list_samples(job.snapshot.job)]
+    failure = job.last_round.failure
+    return failure is not None and failure.cause is Cause.DAMAGED and job.snapshot.job.payroll.damaged
 
 
 def list_left_out(job: ScriptedJob) -> list[Sequence[int]]:
-    return [vote.left_out for vote in job.messages(VoteMessage) if vote.record.work]
+    return [message.left_out for message in job.messages(RoundMessage) if message.record.work]
 
 
 # With local steps, the merge refuses cheap weights.
@@ -111,14 +101,12 @@ def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(
 
     batch = make_batch(job.corpus.train, list(range(8)), 8)
     _, gradient = compute_gradient(model, job.rebuild()[0].weights, batch, config=training_config(job.spec))
-    assert gradient[model.layer_slice(0)].abs().max() > 1e-12
-    assert any(list_left_out(job))
+    assert max(spec.view(gradient).abs().max() for spec in model.specs if spec.layer == 0) > 1e-12
 
 
-@pytest.mark.parametrize("kind", CHEAP_WEIGHTS)
 @pytest.mark.slow
-def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path, kind: str) -> None:
-    move = plan_last_move(kind)
+def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path) -> None:
+    move = plan_last_move("tiny MLP")  # The noise of the outer step is too small to undo this.
     job = start_swarm(tmp_path, steps=4, local_steps=2, learning_rate=0.1, start_states=[move.start])
     for replica in range(2):
         job.forge(replica, move.start.weights, DISTANCE * move.signs, steps=2)
@@ -128,18 +116,22 @@ def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path, kind: st
     assert any(list_left_out(job))
 
 
-# A synchronous swarm tests the weights of its samples.
+# A synchronous swarm tests the weights of its replays.
+
+
+@pytest.fixture
+def keeps_newest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rigs the draw in favour of the cheats, whose newest updates are true."""
+    monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
 
 
 def steer_synchronous_swarm(directory: Path, kind: str, *, stages: int = 1, **settings: Any) -> ScriptedJob:
-    """Record a round of false steps that reach cheap weights, and a round of true ones. Each update is a sample."""
+    """Record a round of false steps that reach cheap weights, and a round of true ones, all without a replay."""
     moves = [plan_last_move(kind, stage, stages) for stage in range(stages)]
     # With these settings, AdamW moves each weight by `DISTANCE` against the sign of its gradient.
     sign_steps = {"steps": 20, "learning_rate": DISTANCE, "beta1": 0.0, "beta2": 0.0, "max_grad_norm": 1000.0}
     states = [move.start for move in moves]
-    job = start_swarm(
-        directory, stages=stages, start_states=states, samples_per_record=2 * stages, **(sign_steps | settings)
-    )
+    job = start_swarm(directory, stages=stages, start_states=states, **(sign_steps | settings))
     hold_replays(job)
     lies = {worker: ("gradient", moves[worker.slot % stages].falsify) for worker in job.workers}
     job.train_round(lies=lies)
@@ -149,23 +141,24 @@ def steer_synchronous_swarm(directory: Path, kind: str, *, stages: int = 1, **se
 
 
 @pytest.mark.parametrize(
-    ("kind", "stages", "num_verifiers"),
-    [("dead head", 1, 1), ("tiny MLP", 2, 1), ("few neurons", 1, 3), ("equal neurons", 1, 1), soak("dead head", 2, 3)],
+    ("kind", "stages"),
+    [("dead head", 1), ("tiny MLP", 2), ("few neurons", 1), ("equal neurons", 1), soak("dead head", 2)],
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("keeps_newest")
 def test_true_steps_from_cheap_weights_end_a_synchronous_swarm_with_frozen_pay(
-    tmp_path: Path, kind: str, stages: int, num_verifiers: int
+    tmp_path: Path, kind: str, stages: int
 ) -> None:
-    job = steer_synchronous_swarm(tmp_path, kind, stages=stages, num_verifiers=num_verifiers)
+    job = steer_synchronous_swarm(tmp_path, kind, stages=stages)
+    skip_time(job, MAX_PERIOD_SECONDS)
     finish_replays(job)
 
     assert has_ended_as_damaged(job)
-    assert list_outcomes(job)[2 * stages :] == [Outcome.DAMAGED] * 2 * stages
-    steps = job.snapshot.job.payroll.steps
-    assert steps.released == steps.held == 0
-    assert steps.frozen + steps.burnt == 4 * stages
+    assert job.snapshot.job.payroll.steps == StepTotals(frozen=4 * stages)
+    assert job.findings == []
 
 
+@pytest.mark.usefixtures("keeps_newest")
 def test_damage_is_found_after_the_end_a_deletion_of_the_first_weights_and_a_restart(tmp_path: Path) -> None:
     job = steer_synchronous_swarm(tmp_path, "dead head", steps=4)
     manifest = job.storage.blobs.pop(job.spec.start.checkpoint)
@@ -175,19 +168,19 @@ def test_damage_is_found_after_the_end_a_deletion_of_the_first_weights_and_a_res
     finish_replays(job)
 
     assert job.snapshot.job.payroll.damaged
-    assert list_outcomes(job) == [Outcome.FAILED] * 2 + [Outcome.DAMAGED] * 2
+    assert job.snapshot.job.payroll.steps == StepTotals(frozen=4)
 
 
 def make_check(job: ScriptedJob) -> WeightsCheck:
-    context = job.verifiers[0].context
+    context = job.verifier.context
     return WeightsCheck(context, CheckpointManager(context.session, context.stages))
 
 
 @pytest.mark.slow
-def test_a_verifier_that_joins_late_compares_with_the_first_weights(tmp_path: Path) -> None:
+def test_a_verifier_that_has_lost_its_disk_compares_with_the_first_weights(tmp_path: Path) -> None:
     job = steer_synchronous_swarm(tmp_path, "few neurons")
     start_rows = make_check(job).count_start_rows()
-    job.parties[0] = replace(job.parties[0], directory=tmp_path / "empty")
+    job.party = replace(job.party, directory=tmp_path / "empty")
     job.restart_verifier()
 
     assert make_check(job).count_start_rows() == start_rows
@@ -201,30 +194,26 @@ def test_an_honest_pipeline_is_paid_although_its_first_weights_have_dead_neurons
     job.train_round()
     finish_replays(job)
 
-    assert set(list_outcomes(job)) == {Outcome.PASSED}
+    assert job.snapshot.job.payroll.steps == StepTotals(released=8)
 
 
 @pytest.mark.parametrize("settings", [{"replicas": 1}, {"local_steps": 2}])
 @pytest.mark.slow
-def test_other_jobs_spend_nothing_on_the_weights_of_a_sample(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_other_jobs_spend_nothing_on_the_weights_of_a_replay(tmp_path: Path, settings: dict[str, Any]) -> None:
     job = start_swarm(tmp_path, **settings)
-    num_runs = job.verifiers[0].num_runs
+    num_runs = job.verifier.num_runs
 
     assert not make_check(job).is_damaged([plan_last_move("dead head").goal])
-    assert job.verifiers[0].num_runs == num_runs
+    assert job.verifier.num_runs == num_runs
 
 
 # Three rounds in a row whose true steps are left out end a job.
 
 
-@pytest.mark.parametrize(
-    ("steps", "num_verifiers", "restarts"), [(1000, 1, False), (12, 1, False), (1000, 1, True), soak(12, 3, True)]
-)
+@pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.slow
-def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(
-    tmp_path: Path, steps: int, num_verifiers: int, restarts: bool
-) -> None:
-    job = start_swarm(tmp_path, steps=steps, num_verifiers=num_verifiers, **TOO_HIGH_RATE)
+def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(tmp_path: Path, restarts: bool) -> None:
+    job = start_swarm(tmp_path, **TOO_HIGH_RATE)
     for _ in range(3):
         assert not job.records[-1].last
         hold_replays(job)
@@ -238,26 +227,27 @@ def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(
     assert job.findings == []
 
 
-def test_the_last_settlement_waits_until_the_damage_is_decided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_damage_that_is_found_after_the_last_record_reaches_the_chain_before_the_last_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
     job = start_swarm(tmp_path, steps=12, **TOO_HIGH_RATE)
     job.train_round()
     job.train_round()
-    prepare = Auditor._prepare
-
-    def postpone_suspects(auditor: Auditor, audit: Any, *args: Any) -> Any:
-        if audit.trigger is Trigger.LEFT_OUT:
-            raise ChainUnavailableError("the chain does not answer")
-        return prepare(auditor, audit, *args)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Auditor, "_prepare", postpone_suspects)
+    with monkeypatch.context() as patch:  # All periods pass, while the suspects cannot be replayed.
+        patch.setattr(Auditor, "_can_start", lambda *_: False)
+        patch.setattr("verifier.audits.auditor.choose_flags", lambda *_: [])
+        patch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
         job.restart_verifier()
         job.train_round()
+    assert job.records[-1].last
     assert not job.snapshot.job.is_settled
 
-    job.wait(70)
-    assert has_ended_as_damaged(job)
-    assert job.snapshot.job.is_settled
+    if restarts:
+        job.restart_verifier()
+    job.wait(3)
+    assert job.snapshot.job.payroll.damaged
+    assert job.snapshot.job.payroll.steps == StepTotals(released=12)
 
 
 @pytest.mark.parametrize("false_rounds", [(0, 1, 2), (1,)], ids=["always", "once"])

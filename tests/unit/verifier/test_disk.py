@@ -64,7 +64,7 @@ class FailingDisk:
 
 def train_with_a_cheat(start_job: StartJob, disk: FailingDisk) -> ScriptedJob:
     """Run two rounds. The second has a false update, which an audit after the record finds."""
-    job = start_job(replicas=2, local_steps=2, steps=12, samples_per_record=2)
+    job = start_job(replicas=2, local_steps=2, steps=12, num_audits=100)
     for lies in ({}, {CHEAT: ("gradient", scale(0.5))}):
         job.train_round(lies=lies, settle=False)
         disk.settle(job)
@@ -92,5 +92,5 @@ def test_whichever_write_fails_the_verifier_records_the_same_bits_and_blames_onl
         assert {finding.accused for finding in job.findings} == {CHEAT}, failing
         assert {ruling.outcome for ruling in job.judge_reports()} == {"upheld"}
         assert job.dropped <= {CHEAT}
-        folders = job.parties[0].directory, cache_folder()
+        folders = job.party.directory, cache_folder()
         assert not [path for folder in folders for path in folder.rglob("*") if path.suffix in (".new", ".part")]

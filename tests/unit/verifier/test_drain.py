@@ -85,7 +85,7 @@ def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_sca
     job = ScriptedJob(model, directory, replicas=2, seed=seed, rounds=BRIEF, start_states=[start], **settings)
     job.start()
     [stage], cached = job.build_stages(), CachedState()
-    source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
+    source = CheckpointSource(job.party.coordinator, JOB, job.spec)
     was_left_out = False
     while True:
         snapshot = job.snapshot
@@ -102,14 +102,14 @@ def play_drain(model: ModelSection, directory: Path, *, seed: int, embedding_sca
             change = make_change(stage, state.weights, is_noise=is_noise)
             job.forge(replica.replica, state.weights, change, steps=replica.steps if is_noise else 1)
         assert job.wait_for_record(limit=200)
-        was_left_out |= bool(job.last_vote.left_out)
+        was_left_out |= bool(job.last_round.left_out)
 
     num_slashes = sum(ruling.outcome == "upheld" for ruling in job.judge_reports())
     released_steps = job.snapshot.job.payroll.steps.released
     outcome = Outcome(job.records[-1].total_steps, num_slashes, released_steps, has_diverged)
     print(f"{len(job.records)} records, {outcome}")  # noqa: T201
     if outcome.paid_steps < STEPS:
-        assert job.last_vote.failure.cause is Cause.DIVERGED
+        assert job.last_round.failure.cause is Cause.DIVERGED
     return outcome
 
 

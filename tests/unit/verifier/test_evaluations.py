@@ -1,4 +1,4 @@
-"""Each verifier measures the validation losses that were paid for, beside its votes, and believes no other."""
+"""The verifier measures the validation losses that were paid for, beside its records."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import ValidationMetrics, evaluate
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.protocol.messages import ValidationLossMessage, VoteMessage, to_micronats
+from sentinel_market.protocol.messages import RoundMessage, ValidationLossMessage, to_micronats
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
-from testbed.in_memory import CONTACT_SECONDS, JOB
+from testbed.in_memory import JOB
 from testbed.models import chats
-from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +32,7 @@ def list_evaluated_steps(job: ScriptedJob) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
+def test_a_long_evaluation_delays_no_record_and_gives_the_loss_of_a_local_run(
     start_job: StartJob, corpus: Corpus
 ) -> None:
     corpus = replace(corpus, validation_sources=torch.arange(len(corpus.validation)) % 2 * 2)
@@ -61,7 +60,7 @@ def test_a_verifier_that_always_has_steps_to_check_keeps_up_with_its_evaluations
     job.wait(16)
 
     kinds = [type(signed.message) for signed in job.storage.feed]
-    assert kinds[::-1].index(VoteMessage) <= 2
+    assert kinds[::-1].index(RoundMessage) <= 2
     assert list_evaluated_steps(job) == [0, 8, 16, 24, 32, 40]
 
 
@@ -77,7 +76,7 @@ def test_a_closed_job_gets_only_a_last_evaluation_that_its_steps_have_paid_for(
 
     assert job.paid_steps() == 2
     assert list_evaluated_steps(job) == expected
-    assert not job.verifiers[0].is_active
+    assert not job.verifier.is_active
     assert job.uploaded_steps == {2}
 
 
@@ -93,24 +92,16 @@ def test_the_pay_of_a_closed_job_waits_for_no_checkpoint_upload(start_job: Start
 
 
 @pytest.mark.slow
-def test_all_verifiers_measure_the_same_bits_and_ignore_a_liar(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3, steps=5, eval_sequences=4, eval_steps=2)
+def test_a_restarted_verifier_believes_only_its_own_losses_and_repeats_none(start_job: StartJob) -> None:
+    job = start_job(steps=5, eval_sequences=4, eval_steps=2)
     job.train(2)
-    job.verifiers[2].is_active = False
-    stage_blob = CheckpointManifest.from_bytes(job.storage.blobs[job.records[-1].checkpoint]).stages[0]
-    job.post(job.parties[2], ValidationLossMessage(job=JOB, checkpoint=stage_blob, steps=1, loss=0))
-    job.restart_verifier(1)
-    job.train(3, settle=False)
-    job.wait(2 * CONTACT_SECONDS)
+    states = job.train(2, settle=False)
+    job.post(job.workers[FIRST], ValidationLossMessage(job=JOB, checkpoint=digest_checkpoint(states), steps=1, loss=0))
+    job.restart_verifier()
+    job.train(1)
+    job.wait(5)
 
-    first, second = (
-        [signed.message for signed in job.storage.feed if signed.signer == party.key.address]
-        for party in job.parties[:2]
-    )
-    losses = [[message for message in own if isinstance(message, ValidationLossMessage)] for own in (first, second)]
-    assert losses[0] == losses[1]
-    assert [message.steps for message in losses[0]] == [0, 2, 4, 5]
-    assert job.paid_steps() == 5
+    assert list_evaluated_steps(job) == [0, 2, 1, 4, 5]
 
 
 @pytest.mark.slow

@@ -1,13 +1,10 @@
-"""A swarm's flags: the own-rows cosine behind the record, and the place of a flag among the samples."""
+"""A swarm's flags: which updates are replayed early, and what that means for the pay periods."""
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
-from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 
 from sentinel_market.engine.steps.merge import merge_round
@@ -15,28 +12,27 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.settlement import StepTotals
-from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.verification.ema_check import run_ema_check
-from sentinel_market.verification.own_rows import measure_cosines
+from sentinel_market.verification.periods import Queue, TimeShares
 from sentinel_market.verification.proofs import open_proof
-from testbed.scripted_job import FIRST, ScriptedJob, StartJob, scale
-from tests.unit.verifier.samples import (
+from testbed.scripted_job import FIRST, ScriptedJob, StartJob
+from tests.unit.verifier.pay import (
     EACH_ROUND,
     LOCAL,
     NUDGE,
     SECOND,
-    THIRD,
-    TWO_ROUNDS,
     delete_workers_blobs,
+    finish_one_replay,
     finish_replays,
     hold_replays,
     read_pay,
+    replace_workers,
 )
-from verifier.audits.auditor import Auditor
+from verifier.audits.flags import choose_flags
+from verifier.audits.period_store import PeriodStore
 
 pytestmark = pytest.mark.usefixtures("toy_model")
-
-FOUR = LOCAL | {"replicas": 4}
 
 
 @pytest.fixture
@@ -46,6 +42,11 @@ def flag_everything(monkeypatch: pytest.MonkeyPatch) -> None:
         "verifier.steps.checker.run_ema_check", lambda *a, **k: replace(run_ema_check(*a, **k), flags=flags)
     )
     monkeypatch.setattr("verifier.steps.checker.log_step", lambda *_: {})
+
+
+@pytest.fixture
+def flags_come_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TimeShares, "choose", lambda _, waiting: max(waiting, key=lambda queue: queue.value))
 
 
 def list_replayed(job: ScriptedJob) -> list[tuple[int, LeaseId]]:
@@ -68,37 +69,53 @@ def test_a_flag_is_audited_before_the_record_only_without_local_steps(
 
 
 @pytest.mark.usefixtures("flag_everything")
-def test_flags_get_a_quarter_of_the_replays_while_samples_wait(
+def test_flags_get_a_quarter_of_the_time_while_periods_are_due(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = start_job(**EACH_ROUND | {"samples_per_record": 1})
-    prepare = Mock(wraps=Auditor._prepare)
-    monkeypatch.setattr(Auditor, "_prepare", lambda *args: prepare(*args))
+    job = start_job(**EACH_ROUND | {"replicas": 4, "steps": 80})
+    charge = Mock(wraps=TimeShares.charge)
+    monkeypatch.setattr(TimeShares, "charge", lambda *args: charge(*args))
     hold_replays(job)
     job.train_round()
-    for _ in range(7):  # Each replay takes a round.
+    for _ in range(8):  # Each replay takes a round of one second.
+        job.clock.advance(1)
         job.train_round()
-        job.verifiers[0].replays.run()
-        job.settle()
+        finish_one_replay(job)
 
-    are_flags = [call.args[1].trigger is Trigger.EMA_CHECK for call in prepare.call_args_list]
-    assert are_flags == [True, False, False, False] * 2
+    queues = [call.args[1] for call in charge.call_args_list if call.args[2]]
+    assert [queue is Queue.FLAG for queue in queues] == [True, False, False, False] * 2
 
 
-@pytest.mark.usefixtures("flag_everything", "keeps_newest")
-@pytest.mark.parametrize("false_round", [0, 1], ids=["the drawn update", "the flag"])
-@pytest.mark.parametrize("samples_per_flag", [0, 3], ids=["flag first", "sample first"])
-def test_a_flag_can_fail_its_sample_but_not_pass_it(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, false_round: int, samples_per_flag: int
+@pytest.mark.usefixtures("keeps_first")
+@pytest.mark.parametrize("false_round", [0, 1], ids=["the kept update", "the flag"])
+def test_a_flag_can_fail_a_period_that_keeps_another_update_but_not_pass_it(
+    start_job: StartJob, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, false_round: int
 ) -> None:
-    """A job's first flag always goes first. The order concerns the second flag, which is the cheat's."""
-    monkeypatch.setattr("verifier.audits.auditor._SAMPLES_PER_FLAG", samples_per_flag)
-    job = start_job(**TWO_ROUNDS)
-    choices = iter([1, 0])  # The cheat is flagged only in the second round.
-    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[next(choices)])
-    for number in range(2):
-        job.train_round(lies={FIRST: NUDGE} if number == false_round else {})
+    job = start_job(**LOCAL)
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[0])
+    job.train_round(lies={FIRST: NUDGE} if false_round == 0 else {})
+    request.getfixturevalue("flag_everything")
+    job.train_round(lies={FIRST: NUDGE} if false_round == 1 else {})
 
+    assert read_pay(job) == (StepTotals(frozen=4) if false_round else StepTotals(held=4))
+    assert list_replayed(job) == ([] if false_round else [(2, FIRST)])
+
+
+@pytest.mark.usefixtures("keeps_first")
+def test_a_failed_flag_is_not_forgotten_when_the_chain_does_not_answer(
+    start_job: StartJob, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(**LOCAL)
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[0])
+    job.train_round()
+    request.getfixturevalue("flag_everything")
+    with monkeypatch.context() as outage:
+        outage.setattr(PeriodStore, "fail", Mock(side_effect=ChainUnavailableError("no answer")))
+        job.train_round(lies={FIRST: NUDGE})
+    assert read_pay(job) == StepTotals(held=4)
+
+    job.clock.advance(job.chain.network.contact_seconds)
+    finish_replays(job)
     assert read_pay(job) == StepTotals(frozen=4)
 
 
@@ -128,84 +145,64 @@ def test_a_running_flag_outlives_records_and_a_waiting_flag_lapses(start_job: St
     assert [number for number, _ in list_replayed(job)] == [1, 3]
 
 
-@pytest.mark.usefixtures("flag_everything")
-def test_a_caught_cheat_does_not_shield_another_cheat(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = start_job(**FOUR)
-    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[0])
+def test_a_caught_cheat_does_not_shield_another_cheat() -> None:
+    caught, other = updates = [Mock(workers=(worker,), digest=str(worker)) for worker in (FIRST, SECOND)]
+    ema_results = {update.digest: Mock() for update in updates}
+
+    flags = choose_flags(Mock(updates=updates, left_out=[caught]), ema_results, [FIRST])
+
+    assert [(flag.update, flag.trigger) for flag in flags] == [(other, Trigger.EMA_CHECK)]
+
+
+@pytest.mark.usefixtures("flag_everything", "keeps_first")
+def test_a_record_without_work_lets_no_flag_lapse(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(**LOCAL)
+    choices = iter([1, 0])  # Only the second round's flag can find the lie.
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[next(choices)])
     hold_replays(job)
-    job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
-    job.verifiers[0].replays.run()  # Only the metric ends. The first flag's replay lasts until after the next record.
-    job.settle()
-    job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
+    job.train_round()
+    job.train_round(lies={FIRST: NUDGE})
+    job.chain.close_job(job.id)
+    job.wait_for_record()
+    assert job.records[-1].last
+    assert not job.records[-1].work
+
     finish_replays(job)
+    assert job.reported == [FIRST]
 
-    assert job.reported == [FIRST, SECOND]
+
+@pytest.mark.usefixtures("flag_everything", "keeps_first", "flags_come_last")
+@pytest.mark.parametrize("is_false", [False, True])
+def test_the_last_passes_wait_for_the_flags(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, is_false: bool
+) -> None:
+    job = start_job(**LOCAL | {"steps": 8})
+    choices = iter([1, 0])
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[next(choices)])
+    hold_replays(job)
+    job.train_round()
+    job.train_round(lies={FIRST: NUDGE} if is_false else {})
+    for _ in range(3):  # The first round's flag, and the two open periods.
+        finish_one_replay(job)
+    assert len(list_replayed(job)) == 3
+    assert not job.snapshot.job.is_settled
+
+    finish_replays(job)
+    assert job.snapshot.job.is_settled
+    assert job.snapshot.job.payroll.false_updates == is_false
 
 
-def test_the_metric_reads_the_disk_behind_the_record_and_its_flag_leads_to_a_report(
+@pytest.mark.usefixtures("flag_everything", "keeps_first", "flags_come_last")
+def test_a_failure_waits_for_no_flag_because_a_slash_could_settle_the_job_first(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def measure(updates: list[Any], *args: Any, **kwargs: Any) -> Any:
-        # This model learns too little from a row, so only the update of zeros keeps its measured own cosine.
-        cosines = measure_cosines(updates, *args, **kwargs)
-        return np.diag(cosines.any(axis=0)).astype(np.float32)
-
-    monkeypatch.setattr("verifier.audits.own_rows.measure_cosines", measure)
-    job = start_job(**FOUR)
+    job = start_job(**LOCAL | {"steps": 8})
+    monkeypatch.setattr("verifier.audits.flags.secrets.choice", lambda flags: flags[-1])
+    leases = replace_workers(job, [0, 1], job.add_participant())
+    job.train_round()
     hold_replays(job)
-    job.train_round(lies={THIRD: ("gradient", scale(0))})
-    assert job.paid_steps(THIRD) == 2
+    job.train_round(lies=dict.fromkeys(leases, NUDGE))
+    finish_one_replay(job)
 
-    delete_workers_blobs(job)
-    finish_replays(job)
-
-    (finding,) = job.findings
-    assert job.reported == [THIRD]
-    assert finding.trigger is Trigger.EMA_CHECK
-    assert "own-rows cosine" in finding.details
-    assert finding.ema is not None
-    assert finding.ema.metric == "own_rows_cosine"
-
-
-def test_a_failure_of_the_metric_costs_no_sample(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    job = start_job(**FOUR | {"steps": 80})
-    crashes = Mock(side_effect=ProcessFailedError("it has crashed"))
-    monkeypatch.setattr(job.verifiers[0].stages[0], "compute_layer_gradient", crashes)
-    with caplog.at_level(logging.WARNING):
-        job.train_round()
-        job.train_round()
-
-    assert read_pay(job) == StepTotals(released=4)
-    assert crashes.call_count == caplog.text.count("own-rows cosine has failed") == 2
-
-
-def test_the_metric_yields_to_a_sample_that_holds_up_the_next_vote(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = start_job(**FOUR | {"steps": 80})
-    measure = Mock(return_value=np.eye(4))
-    monkeypatch.setattr("verifier.audits.own_rows.measure_cosines", measure)
-    hold_replays(job)
-    for _ in range(4):
-        job.train_round()
-    finish_replays(job)
-    assert measure.call_count == 0
-
-    job.train_round()
-    assert measure.call_count == 1
-
-
-@pytest.mark.parametrize(("seconds", "num_measured"), [(0, 2), (1, 1)])
-def test_a_slow_verifier_skips_the_metric_in_some_rounds(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, seconds: int, num_measured: int
-) -> None:
-    job = start_job(**FOUR)
-    measure = Mock(side_effect=lambda *_, **__: job.clock.advance(seconds) or np.eye(4))
-    monkeypatch.setattr("verifier.audits.own_rows.measure_cosines", measure)
-    monkeypatch.setattr("verifier.audits.own_rows._SECRET.random", lambda: 0.5)
-    job.train_round()
-    job.train_round()
-
-    assert measure.call_count == num_measured
+    assert job.verifier.replays.waiting
+    assert job.snapshot.job.payroll.false_updates == 1

@@ -33,12 +33,12 @@ def finish(job: ScriptedJob, tokenizer_json: str | None) -> None:
         blob = SharedTokenizer(tokenizer_json=tokenizer_json).to_bytes()
         section = TokenizerSection(digest=digest_blob(blob), size=len(blob))
         job.storage.blobs[section.digest] = blob
-        job.verifiers[0].session.spec = replace(job.spec, tokenizer=section)
+        job.verifier.session.spec = replace(job.spec, tokenizer=section)
     job.train(4)
     job.wait(3)
     assert job.paid_steps() == 4
     assert [message.steps for message in job.messages(ValidationLossMessage)] == [0, 4]
-    assert not job.verifiers[0].is_active
+    assert not job.verifier.is_active
 
 
 def join_thread() -> None:

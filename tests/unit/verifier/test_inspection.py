@@ -111,8 +111,8 @@ def test_a_swarms_round_must_fit_the_disk(lora: ModelSection) -> None:
 def test_only_admitted_verifiers_that_serve_the_model_can_judge(
     post_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = post_job(replicas=2, num_verifiers=3)
-    own, unwilling, worker = (party.account for party in job.parties)
+    job = post_job(replicas=2)
+    own, unwilling, worker = (party.account for party in (job.party, job.add_judge(), job.add_judge()))
     serving = {"role": "verifier", "private_submitters": ("*",)}
     listings = [
         make_listing(own).model_copy(update=serving),
@@ -120,10 +120,10 @@ def test_only_admitted_verifiers_that_serve_the_model_can_judge(
         make_listing(unwilling).model_copy(update=serving | {"private_submitters": ()}),
         make_listing(worker).model_copy(update=serving | {"role": "worker"}),
     ]
-    monkeypatch.setattr(job.parties[0].coordinator, "get_listings", lambda: listings)
+    monkeypatch.setattr(job.party.coordinator, "get_listings", lambda: listings)
     private = replace(job.spec, model=replace(job.spec.model, digest="0" * 64))
 
-    assert _read_court(job.parties[0], job.chain.get_job(), private).judges == (listings[0],)
+    assert _read_court(job.party, job.chain.get_job(), private).judges == (listings[0],)
 
 
 def test_a_checkpoint_must_be_uploaded_before_the_workers_give_up(lora: ModelSection) -> None:
@@ -149,13 +149,14 @@ def without_children(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_swarms_base_model_outlasts_its_withdrawal_and_other_downloads_until_the_job_is_deleted(
     post_job: StartJob, hub: Hub, folders: dict[str, Path], tmp_path: Path
 ) -> None:
-    scripted = post_job(replicas=2, num_verifiers=2)
+    scripted = post_job(replicas=2)
     scripted.accept()
-    verifier, latecomer = scripted.parties
+    verifier = scripted.party
+    without_files = replace(verifier, directory=tmp_path / "empty")
     job = scripted.chain.get_job()
     spec = replace(scripted.spec, model=strangers_model(tmp_path))
     policy = JobPolicy(machine=MACHINES["cpu"].model_copy(update={"classes": (cpu_class(),)}))
-    start_job_process(verifier, job, spec, policy)
+    start_job_process(verifier, job, spec, policy, verifier.devices)
     other = describe_folder(folders["gpt-2"], "other")
 
     def unload_and_make_room() -> None:
@@ -169,9 +170,9 @@ def test_a_swarms_base_model_outlasts_its_withdrawal_and_other_downloads_until_t
         unload_and_make_room()
     without_disk = replace(policy, max_disk_bytes=0)
     inspect_job(verifier, job, spec, without_disk)
-    start_job_process(verifier, job, spec, without_disk)
-    with pytest.raises(ConfigError, match="--private-for"):  # The other verifiers' acceptance approves nothing here.
-        inspect_job(latecomer, job, spec, policy)
+    start_job_process(verifier, job, spec, without_disk, verifier.devices)
+    with pytest.raises(ConfigError, match="--private-for"):  # The acceptance on the chain approves nothing.
+        inspect_job(without_files, job, spec, policy)
 
     remove_old_files(verifier, keep=())
     unload_and_make_room()

@@ -11,11 +11,13 @@ import pytest
 
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, LeaseId, Report
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
+    Finding,
     ReplayProof,
     ReportMessage,
     RulingMessage,
@@ -25,7 +27,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.errors import DeviceError, DownloadError, ProcessFailedError
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.judge import Ruling
-from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
+from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS, MultiJobCoordinator
 from testbed.models import cpu_class
 from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
 from tests.unit.worker.support import worker_address
@@ -46,7 +48,7 @@ class Bench(Executor):
     """
 
     def __init__(self, job: ScriptedJob, participant: Participant | None = None, *, hangs: bool = False) -> None:
-        self.participant = participant or admit(job)
+        self.participant = participant or job.add_judge()
         self.hangs = hangs
         self.started: list[Any] = []
         self.judge = Judge(self.participant, JobPolicy(private_submitters=(ANY_SUBMITTER,)))
@@ -68,12 +70,6 @@ class Bench(Executor):
         return self
 
 
-def admit(job: ScriptedJob) -> Participant:
-    participant = job.add_participant()
-    job.chain.admitted.append(participant.account)
-    return participant
-
-
 def catch_cheat(start_job: StartJob, **options: Any) -> ScriptedJob:
     job = start_job(audit="all", **options)
     job.train()
@@ -83,9 +79,11 @@ def catch_cheat(start_job: StartJob, **options: Any) -> ScriptedJob:
 
 def post_report(job: ScriptedJob, sender: Participant, blob: bytes = b"junk", **changes: Any) -> str:
     fields = {"accused": FIRST, "key": job.workers[FIRST].key.address, "reporter": sender.account, "violation": JOB}
-    report = Report(job=JOB, evidence=sender.coordinator.put_blob(JOB, blob), **fields | changes)
+    report = Report(job=job.id, evidence=sender.coordinator.put_blob(job.id, blob), **fields | changes)
     case = job.chain.domain.report_digest(report)
-    job.post(sender, ReportMessage(job=JOB, report=report, signature=sender.key.sign(bytes.fromhex(case)).hex()))
+    signature = sender.key.sign(bytes.fromhex(case)).hex()
+    finding = Finding(accused=report.accused, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason="")
+    job.post(sender, ReportMessage(job=job.id, report=report, signature=signature, finding=finding))
     return case
 
 
@@ -143,7 +141,7 @@ def test_a_true_report_is_countersigned_and_slashed(start_job: StartJob, stages:
 @pytest.mark.slow
 def test_the_reporter_never_judges_its_own_case_and_sends_the_slash_only_after_the_judge(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
-    reporter = Bench(job, job.parties[0]).advance()
+    reporter = Bench(job, job.party).advance()
     Bench(job).advance(2)
     bystander = Bench(job)
     for seconds in (0, SEND_SECONDS - 1, 1):
@@ -193,7 +191,7 @@ def test_a_cheat_that_has_gone_is_judged_while_it_is_slashable(
 def test_a_report_of_an_honest_step_is_refused_without_a_countersignature(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train()
-    job.verifiers[0].stages[0].lie = SMALL_LIE[0]
+    job.verifier.stages[0].lie = SMALL_LIE[0]
     job.train()
     Bench(job).advance()
 
@@ -207,7 +205,7 @@ def test_a_report_of_an_honest_step_is_refused_without_a_countersignature(start_
 @pytest.mark.slow
 def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
-    reporter, worker, genuine = job.parties[0], job.workers[FIRST].key, job.messages(ReportMessage)[0].report
+    reporter, worker, genuine = job.party, job.workers[FIRST].key, job.messages(ReportMessage)[0].report
     index = EvidenceIndex.from_bytes(job.storage.blobs[genuine.evidence])
     first, false = index.qualifying_step, index.false_step
     message = open_envelope(false.message).message
@@ -226,7 +224,7 @@ def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
         ({"false_step": with_tensors(first.tensors)}, "refused", "does not match"),
         ({"false_step": with_tensors(reporter.coordinator.put_blob(JOB, b'"' * (1 << 20)))}, "refused", "header"),
     ]
-    judge = admit(job)
+    judge = job.add_judge()
     for changes, outcome, reason in attempts:
         job.storage.feed.clear()
         doctored = index.model_copy(update=changes)
@@ -254,11 +252,11 @@ def test_a_judge_does_not_countersign_in_a_class_in_which_its_network_does_not_s
 
 def test_reports_of_strangers_and_about_nobody_are_ignored(start_job: StartJob) -> None:
     job = start_job()
-    outsider, bench = admit(job), Bench(job)
+    outsider, bench = job.add_judge(), Bench(job)
     post_report(job, outsider)
-    post_report(job, outsider, reporter=job.parties[0].account)
-    post_report(job, job.parties[0], accused=LeaseId(0, 2))
-    post_report(job, job.parties[0], key=outsider.key.address)
+    post_report(job, outsider, reporter=job.party.account)
+    post_report(job, job.party, accused=LeaseId(0, 2))
+    post_report(job, job.party, key=outsider.key.address)
     bench.advance()
     job.clock.advance(10 * TURN_SECONDS)
 
@@ -269,21 +267,40 @@ def test_rulings_in_the_name_of_others_do_not_close_a_case(start_job: StartJob) 
     job = catch_cheat(start_job)
     bench, stranger = Bench(job), job.add_participant()
     post_ruling(job, stranger, "refused")
-    post_ruling(job, job.parties[0], "refused", verifier=bench.participant.account)
+    post_ruling(job, job.party, "refused", verifier=bench.participant.account)
     bench.advance()
 
     assert [slash.countersigners for slash in job.chain.slashes] == [(bench.participant.account,)]
 
 
+def post_reported_jobs(post_job: StartJob, count: int) -> list[ScriptedJob]:
+    """Return jobs on one chain, each with a verifier of its own that has reported its worker twice."""
+    first = post_job()
+    jobs = [first]
+    for _ in range(count - 1):
+        job = post_job(clock=first.clock)
+        job.chain = first.chain
+        job.party = job.add_judge()
+        job.id = job.chain.post_job(replace(first.terms, verifier=job.party.account))
+        jobs.append(job)
+    for job in jobs:
+        job.accept()
+        job.claim()
+        post_report(job, job.party, b"first")
+        post_report(job, job.party, b"second")
+    return jobs
+
+
 @pytest.mark.parametrize("num_reporters", [1, 3])
 def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(
-    start_job: StartJob, num_reporters: int
+    post_job: StartJob, num_reporters: int
 ) -> None:
-    job = start_job(num_verifiers=num_reporters)
-    for party in job.parties:
-        post_report(job, party, b"first")
-        post_report(job, party, b"second")
-    bench = Bench(job, hangs=True).advance()
+    jobs = post_reported_jobs(post_job, num_reporters)
+    job = jobs[0]
+    judge = job.add_judge()
+    storages = {other.id: other.storage for other in jobs}
+    bench = Bench(job, replace(judge, coordinator=MultiJobCoordinator(storages, judge.key.address)), hangs=True)
+    bench.advance()
     job.clock.advance(10 * TURN_SECONDS)
     bench.advance()
     reporters = [item.case.report.reporter for item in bench.started]
@@ -298,7 +315,7 @@ def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = start_job()
-    cases = [post_report(job, job.parties[0], bytes([number])) for number in range(4)]
+    cases = [post_report(job, job.party, bytes([number])) for number in range(4)]
     bench = Bench(job, hangs=True).advance(1)  # Later cases against one lease wait a turn.
     bench.started[0].progress.replay.set_result(Ruling("refused", "junk"))
     job.clock.advance(TURN_SECONDS)
@@ -373,16 +390,17 @@ def test_the_oldest_case_comes_first_although_its_job_was_reported_again(
 
 def test_a_lease_that_has_long_ended_is_judged_while_its_pay_is_held(start_job: StartJob) -> None:
     job = start_job(replicas=2)
+    job.verifier.replays.is_held = True
     job.train_round()
     job.leave()
     job.clock.advance(2 * SLASHABLE_SECONDS)
-    post_report(job, job.parties[0])
+    post_report(job, job.party)
     (item,) = (bench := Bench(job, hangs=True)).advance().started
 
     job.clock.advance(job.chain.terms.deadline + 2 * SLASHABLE_SECONDS)
     item.progress.replay.set_exception(DownloadError("the model is gone"))
     bench.advance()
-    job.chain.resolve_sample(JOB, 1, release=True)
+    job.chain.resolve_pay(JOB, job.workers[FIRST].account, frozen=False, release=True)
     job.clock.advance(TURN_SECONDS)
     assert len(bench.advance().started) == 1
 
@@ -390,8 +408,8 @@ def test_a_lease_that_has_long_ended_is_judged_while_its_pay_is_held(start_job: 
 def test_later_cases_against_an_account_wait_a_turn_also_in_another_lease(start_job: StartJob) -> None:
     job = start_job()
     job.leave()
-    post_report(job, job.parties[0])
-    post_report(job, job.parties[0], accused=job.claim(0, job.workers[FIRST]))
+    post_report(job, job.party)
+    post_report(job, job.party, accused=job.claim(0, job.workers[FIRST]))
     bench = Bench(job, hangs=True).advance()
     bench.started[0].progress.replay.set_exception(DownloadError("the model is gone"))
 
@@ -412,54 +430,23 @@ def test_an_unexpected_error_in_one_job_does_not_stop_the_cases_of_the_others(
     assert len(job.chain.slashes) == 1
 
 
-def test_bogus_reports_cannot_use_up_the_rulings_that_a_true_report_needs(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("verifier.court.judging._MAX_MESSAGES_PER_SIGNER", 8)
-    monkeypatch.setattr("verifier.court.judging._MAX_BOGUS_REPORTS", 2)
-    job = start_job(num_verifiers=2, audit="all")
-    bench = Bench(job)
-
-    def judge_all() -> None:
-        for _ in range(20):
-            job.clock.advance(TURN_SECONDS / 4)
-            bench.advance(1)
-
-    for number in range(8):
-        post_report(job, job.parties[1], bytes([number]))
-    judge_all()
-    judge_all()
-    job.train()
-    job.train(lies=SMALL_LIE)
-    judge_all()
-    assert len(job.chain.slashes) == 1
-
-
-@pytest.mark.slow
-def test_later_cases_against_a_lease_wait_a_turn_and_end_with_its_slash(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=2, audit="all")
-    job.train()
-    job.train(lies=SMALL_LIE)
-    job.chain.deployment.countersignatures = 2  # So no judge waits for another.
-    bench = Bench(job, hangs=True).advance()
-    assert len(bench.started) == 1
-    job.clock.advance(TURN_SECONDS)
-    assert len(bench.advance().started) == 2
-
-    job.chain.deployment.countersignatures = 1
-    other = Bench(job, job.parties[1]).advance()
+def test_a_replay_is_stopped_when_another_judge_has_slashed(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    slow = Bench(job, hangs=True).advance()
+    other = Bench(job).advance()
     job.clock.advance(TURN_SECONDS)
     other.advance()
+
     assert len(job.chain.slashes) == 1
-    assert all(item.progress.stopping.is_set() for item in bench.advance().started)
+    assert [item.progress.stopping.is_set() for item in slow.advance().started] == [True]
 
 
 @pytest.mark.slow
 def test_junk_and_missing_evidence_do_not_hold_up_a_true_report(start_job: StartJob) -> None:
     job = start_job(audit="all")
-    missing = post_report(job, job.parties[0], b"missing")
+    missing = post_report(job, job.party, b"missing")
     del job.storage.blobs[job.messages(ReportMessage)[0].report.evidence]
-    junk = post_report(job, job.parties[0], b'"' * 10_000)
+    junk = post_report(job, job.party, b'"' * 10_000)
     job.train()
     job.train(lies=SMALL_LIE)
     bench = Bench(job).advance()

@@ -66,5 +66,5 @@ def test_an_update_with_a_wrong_number_of_steps_is_malformed(
     job.train(replica=1)
 
     assert job.records[-1].faulty == (FIRST,)
-    assert reason in job.last_vote.drops[0].details
+    assert reason in job.last_round.drops[0].details
     assert job.paid_steps() == 0

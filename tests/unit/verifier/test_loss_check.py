@@ -1,4 +1,4 @@
-"""The check of the merged model's loss, at a swarm's verifiers."""
+"""The check of the merged model's loss, at a swarm's verifier."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from testbed.honest import train_on_records
@@ -25,13 +25,13 @@ def strict_fence(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("strict_fence")
-def test_all_verifiers_leave_out_a_harmful_update_and_record_it(start_job: StartJob) -> None:
-    job = start_job(replicas=3, local_steps=2, num_verifiers=3, rounds=replace(ROUNDS, seconds=2))
+def test_a_harmful_update_is_left_out_and_still_recorded(start_job: StartJob) -> None:
+    job = start_job(replicas=3, local_steps=2, rounds=replace(ROUNDS, seconds=2))
     job.train(replica=1, local_steps=1, settle=False)
     job.train(replica=2, lies={0: ("gradient", scale(-1))})
     job.wait_for_record(limit=30)
 
-    assert {vote.left_out for vote in job.messages(VoteMessage) if vote.record.work} == {(2,)}
+    assert job.last_round.left_out == (2,)
     assert job.paid_steps(LIAR) == 2
 
 
@@ -43,14 +43,14 @@ def test_a_local_run_leaves_out_the_same_honest_updates(start_job: StartJob) -> 
     job.train_round()
     (local,) = train_on_records(job.spec, job.corpus, job.records, job.build_stages())
 
-    assert any(vote.left_out for vote in job.messages(VoteMessage))
+    assert any(message.left_out for message in job.messages(RoundMessage))
     assert job.rebuild()[0].digest() == local.digest()
 
 
 @pytest.mark.slow
 def test_a_check_that_keeps_crashing_ends_the_job_and_records_its_steps(start_job: StartJob) -> None:
     job = start_job(replicas=2, local_steps=2)
-    job.verifiers[0].stages[0].load_weights = Mock(side_effect=ProcessFailedError("it has crashed"))
+    job.verifier.stages[0].load_weights = Mock(side_effect=ProcessFailedError("it has crashed"))
     job.train_round()
 
     assert job.records[-1].last

@@ -18,7 +18,6 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     DivergedMessage,
     EvidenceIndex,
-    FindingMessage,
     QualifyingStepMessage,
     ReportMessage,
     StepEvidence,
@@ -44,7 +43,7 @@ MIXED = {
     "portable_slots": [1],
     "rounds": replace(ROUNDS, seconds=5),
 }
-ALL_REPLAYED = MIXED | {"steps": 40, "samples_per_record": 2}
+ALL_REPLAYED = MIXED | {"steps": 40, "num_audits": 100}
 EACH_CLASS = pytest.mark.parametrize("lease", [NATIVE, PORTABLE], ids=["native", "portable"])
 
 
@@ -60,7 +59,7 @@ def switch_class(job: ScriptedJob, lease: LeaseId) -> None:
 
 
 def count_runs(job: ScriptedJob, compute_class: ComputeClass) -> int:
-    return job.verifiers[0].stages_by_class[compute_class.id][0].num_runs
+    return job.verifier.stages_by_class[compute_class.id][0].num_runs
 
 
 def make_judge(job: ScriptedJob, *classes: ComputeClass) -> Bench:
@@ -177,13 +176,14 @@ def test_a_qualifying_step_of_a_class_that_the_job_does_not_name_is_refused(star
     finish_round(job)
 
     assert newcomer in job.dropped
-    assert job.last_vote.drops[-1].cause is Cause.QUALIFYING_STEP
+    assert job.last_round.drops[-1].cause is Cause.QUALIFYING_STEP
 
 
 def test_an_update_with_more_steps_than_its_class_allows_is_refused_without_a_replay(start_job: StartJob) -> None:
     job = start_job(**MIXED, audit="all")
     runs = count_runs(job, portable_class())
     job.train(replica=1, change=lambda message: message.model_copy(update={"steps": 3}))
+    job.train(replica=0)
 
     assert "states 3 steps, and may have 1 to 2" in job.findings[0].reason
     assert count_runs(job, portable_class()) == runs
@@ -217,7 +217,7 @@ def test_a_lease_keeps_its_class_when_the_feed_is_lost(start_job: StartJob, rest
 def test_a_verifier_that_never_checked_a_qualifying_step_follows_the_feed(start_job: StartJob) -> None:
     """The job is closed, so the verifier awaits no qualifying step after it has lost its disk."""
     job = start_job(**MIXED)
-    job.verifiers[0].context.qualifying_steps.keep_only([])
+    job.verifier.context.qualifying_steps.keep_only([])
     job.chain.close_job(JOB)
     job.restart_verifier()
     finish_round(job)
@@ -226,49 +226,41 @@ def test_a_verifier_that_never_checked_a_qualifying_step_follows_the_feed(start_
     assert job.findings == []
 
 
-def test_verifiers_agree_on_a_worker_that_signs_the_other_class_after_a_lost_feed(start_job: StartJob) -> None:
-    """The second verifier knows only the new feed, and the first sees the update before the qualifying step."""
-    job = start_job(**MIXED, num_verifiers=2)
+def test_after_a_lost_disk_and_feed_a_lease_gets_its_class_back_with_its_qualifying_step(start_job: StartJob) -> None:
+    job = start_job(**MIXED)
+    job.verifier.context.qualifying_steps.keep_only([NATIVE])
     job.storage.lose()
-    job.verifiers[1].context.qualifying_steps.keep_only([NATIVE])
-    job.verifiers[1].is_active = False
+    job.restart_verifier()
     job.settle()
-    switch_class(job, PORTABLE)
-    job.train(replica=1)
     job.qualify(PORTABLE)
-    job.restart_verifier(1)
-    job.train(replica=0)
+    finish_round(job)
 
-    assert job.paid_steps(PORTABLE) == 4
+    assert job.paid_steps(PORTABLE) == 2
+
+
+def test_a_lost_feed_does_not_let_a_worker_change_its_class(start_job: StartJob) -> None:
+    job = start_job(**MIXED)
+    job.storage.lose()
+    switch_class(job, PORTABLE)
+    job.qualify(PORTABLE)
+    job.settle()
+    finish_round(job)
+
+    assert job.records[-1].faulty == (PORTABLE,)
 
 
 def test_a_cheat_does_not_escape_by_changing_its_class_after_a_lost_feed(start_job: StartJob) -> None:
     job = start_job(**ALL_REPLAYED)
-    job.verifiers[0].replays.is_held = True
+    job.verifier.replays.is_held = True
     finish_round(job, lies={PORTABLE: NUDGE})
     job.storage.lose()
     switch_class(job, PORTABLE)
     job.qualify(PORTABLE)
     job.settle()
-    assert len(job.verifiers[0].context.qualifying_steps.list_classes(PORTABLE)) == 2
-    job.verifiers[0].replays.is_held = False
+    job.verifier.replays.is_held = False
     job.wait(3)
 
     assert [ruling.outcome for ruling in job.judge_reports()] == ["upheld"]
-
-
-@pytest.mark.slow
-@EACH_CLASS
-def test_a_peer_replays_a_finding_in_the_class_of_its_evidence(
-    start_job: StartJob, keeps_newest: set[str], lease: LeaseId
-) -> None:
-    job = start_job(**MIXED, num_verifiers=2, samples_per_record=2)
-    keeps_newest.add(job.parties[0].account)
-    finish_round(job)
-    finish_round(job, lies={lease: NUDGE})
-    job.wait(3)
-
-    assert [finding.accused for finding in job.messages(FindingMessage)] == [lease, lease]
 
 
 @pytest.mark.parametrize(("diverges", "is_dropped"), [(True, False), (False, True)])
@@ -277,7 +269,7 @@ def test_a_report_of_nan_is_tested_in_the_class_of_its_lease(
 ) -> None:
     job = start_job(**MIXED | {"portable_slots": [0, 1]})
     failing = portable_class() if diverges else cpu_class()
-    job.verifiers[0].stages_by_class[failing.id][0].lie = ("gradient", overflow)
+    job.verifier.stages_by_class[failing.id][0].lie = ("gradient", overflow)
     job.train_round(lies=dict.fromkeys((NATIVE, PORTABLE), ("gradient", overflow)))
 
     assert (FIRST in job.dropped) == is_dropped
@@ -320,7 +312,7 @@ def test_a_qualifying_step_of_the_other_class_is_no_evidence(start_job: StartJob
     index = EvidenceIndex.from_bytes(job.storage.blobs[report.evidence])
     other = StepEvidence(message=job.storage.feed[-1].envelope, tensors=index.qualifying_step.tensors)
     forged = index.model_copy(update={"qualifying_step": other}).to_bytes()
-    post_report(job, job.parties[0], forged, accused=PORTABLE, key=report.key, violation=report.violation)
+    post_report(job, job.party, forged, accused=PORTABLE, key=report.key, violation=report.violation)
 
     ruling = job.judge_reports()[-1]
     assert ruling.outcome == "refused"

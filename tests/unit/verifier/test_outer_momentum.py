@@ -17,7 +17,7 @@ from testbed.scripted_job import StartJob
 
 @pytest.mark.slow
 def test_a_swarm_that_clears_its_momentum_trains_as_if_it_had_none(start_job: StartJob) -> None:
-    settings = {"replicas": 2, "local_steps": 2, "optimizer": "muon", "num_verifiers": 3, "audit": "all"}
+    settings = {"replicas": 2, "local_steps": 2, "optimizer": "muon", "audit": "all"}
     (initial,) = start_job(**settings).rebuild()
     moving = replace(initial, first_moment=torch.sign(initial.weights))
     job = start_job(**settings, start_states=[moving], clears_momentum=True)

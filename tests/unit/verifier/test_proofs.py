@@ -1,4 +1,4 @@
-"""An honest verifier proves all that it owes for the records that it signs, whatever it draws and whatever fails."""
+"""An honest verifier proves all that it owes for its records and settlements, whatever it draws and whatever fails."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.protocol.messages import AuditMessage
+from sentinel_market.protocol.settlement import Settlement
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, LocalStage, ScriptedJob, StartJob
 from tests.unit.verifier.test_audits import choose_round_audit
@@ -26,7 +27,7 @@ def _draw_and_flag_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def assert_all_proven(job: ScriptedJob, *, owed: int) -> None:
-    (tally,) = job.tally_audits()
+    tally = job.tally_audits()
     assert tally.owed == owed
     assert tally.proven == owed
 
@@ -52,15 +53,15 @@ def test_stages_whose_gradients_vanish_in_different_steps_are_all_proven(
         job.train(8)
 
     assert any(proof.signature is None for proof in job.messages(AuditMessage))
-    assert job.tally_audits()[0].overdue == 0
+    assert job.tally_audits().overdue == 0
 
 
-def test_a_vote_is_covered_by_a_proof_before_it(start_job: StartJob) -> None:
+def test_a_record_is_covered_by_a_proof_before_it(start_job: StartJob) -> None:
     job = start_job()
     job.train(4)
-    kinds = [signed.message.kind for signed in job.storage.feed if signed.message.kind in ("audit", "vote")]
+    kinds = [signed.message.kind for signed in job.storage.feed if signed.message.kind in ("audit", "round")]
 
-    assert kinds[-2:] == ["audit", "vote"]
+    assert kinds[-2:] == ["audit", "round"]
 
 
 def zero_gradients(monkeypatch: pytest.MonkeyPatch, batches: list[Batch]) -> None:
@@ -113,14 +114,14 @@ def test_a_verifier_that_is_killed_in_an_outage_sends_an_ended_swarms_proofs(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("verifier.steps.proofs._BATCH_SIZE", 1)
-    job = start_job(**SWARM, steps=8, samples_per_record=2)
+    job = start_job(**SWARM, steps=8, num_audits=2)
     job.train_round()
-    job.verifiers[0].replays.is_held = True
+    job.verifier.replays.is_held = True
     job.train_round()
     job.storage.is_down = True
-    job.verifiers[0].replays.is_held = False
+    job.verifier.replays.is_held = False
     for _ in range(3):
-        job.verifiers[0].poll(0)
+        job.verifier.poll(0)
     job.storage.is_down = False
     job.storage.lose()
 
@@ -135,7 +136,7 @@ def test_a_verifier_that_is_killed_in_an_outage_sends_an_ended_swarms_proofs(
 def test_a_damaged_file_loses_only_its_own_proof(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
-    min((job.parties[0].directory / JOB / "proofs").iterdir()).write_text("{")
+    min((job.party.directory / JOB / "proofs").iterdir()).write_text("{")
     job.storage.lose()
     job.settle()
 
@@ -143,7 +144,7 @@ def test_a_damaged_file_loses_only_its_own_proof(start_job: StartJob) -> None:
 
 
 @pytest.mark.slow
-def test_a_failed_sample_needs_no_proof(start_job: StartJob) -> None:
+def test_a_failed_period_needs_no_proof(start_job: StartJob) -> None:
     job = start_job(**SWARM, steps=4)
     job.train_round(lies={FIRST: SMALL_LIE[0]})
     job.wait(2)
@@ -152,10 +153,31 @@ def test_a_failed_sample_needs_no_proof(start_job: StartJob) -> None:
     assert_all_proven(job, owed=1)
 
 
+def test_a_pass_is_settled_only_once_its_proof_is_sent(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(**SWARM, steps=4)
+    settle = job.chain.settle
+
+    def settle_with_proofs(job_id: str, settlements: list[Settlement]) -> object:
+        receipt = settle(job_id, settlements)
+        assert job.tally_audits().overdue == 0
+        return receipt
+
+    monkeypatch.setattr(job.chain, "settle", settle_with_proofs)
+    job.verifier.replays.is_held = True
+    job.train_round()
+    job.storage.is_down = True
+    job.verifier.replays.is_held = False
+    job.wait(2)
+    job.storage.is_down = False
+    job.settle()
+
+    assert_all_proven(job, owed=2)
+
+
 def test_sent_proofs_take_no_memory(start_job: StartJob) -> None:
     job = start_job()
     job.train()
-    session = job.verifiers[0].session
+    session = job.verifier.session
 
     assert job.list_proven() == [0]
     assert session.feed.messages(AuditMessage) == []

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -24,7 +23,7 @@ from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.submitter import transfers
 from sentinel_market.utils.blobs import digest_blob
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
-from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob, Verifier
+from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder, make_availability
 from tests.unit.worker.test_service import make_worker
 from verifier.jobs.table import JobTable
@@ -65,7 +64,7 @@ def end_the_wait(job: ScriptedJob) -> None:
 
 
 def describe(job: ScriptedJob) -> str:
-    statuses = job.parties[0].coordinator.get_statuses(JOB)
+    statuses = job.party.coordinator.get_statuses(JOB)
     return describe_wait(job.chain.get_job(), statuses, contact_seconds=CONTACT_SECONDS) or ""
 
 
@@ -80,7 +79,7 @@ def test_the_submitter_uploads_the_lost_shards_of_a_replica_that_lags(
     job.storage.lose()
 
     upload = transfers.ShardUpload(job.spec, job.corpus.to_bytes())
-    upload.advance(job.parties[0].coordinator, job.chain, job.chain.get_job(), seconds=60)
+    upload.advance(job.party.coordinator, job.chain, job.chain.get_job(), seconds=60)
 
     assert job.storage.blobs.keys() >= set(order[2:])
 
@@ -119,11 +118,9 @@ def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
     assert job.dropped == set()
 
 
-@pytest.mark.parametrize(("stages", "num_verifiers"), [(1, 3), (2, 1)])
-def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(
-    post_shards: PostShards, stages: int, num_verifiers: int
-) -> None:
-    job, order = post_shards(stages=stages, num_verifiers=num_verifiers)
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(post_shards: PostShards, stages: int) -> None:
+    job, order = post_shards(stages=stages)
     late = job.storage.blobs.pop(order[1])
     job.start().train(1)
     assert "the submitter's data" in describe(job)
@@ -132,14 +129,13 @@ def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(
     assert "the submitter's data" in describe(job)
 
     job.wait(CONTACT_SECONDS // 2 + 2)  # Even workers that keep their slots do not keep the model loaded.
-    assert not any(verifier.is_active for verifier in job.verifiers)
+    assert not job.verifier.is_active
 
     job.storage.blobs[order[1]] = late
     for lease in list(job.workers):
         job.leave(lease)
         successor = job.claim(lease.slot)
-    for number in range(num_verifiers):
-        job.restart_verifier(number)
+    job.restart_verifier()
     job.settle()
     job.train(4)
     assert job.paid_steps(successor) == 4
@@ -193,10 +189,10 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
     job, order = post_shards()
     late = job.storage.blobs.pop(order[0])
     job.start().chain.list_jobs = lambda **_: [JOB]
-    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
+    with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:
         table.refresh(job.chain.confirmed_block())
         entry = table._entries[JOB]
-        entry.missing_shard = job.verifiers[0].loop.missing_shard
+        entry.missing_shard = job.verifier.loop.missing_shard
         table.refresh(job.chain.confirmed_block())
         assert not entry.needs_model
 
@@ -205,31 +201,6 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
         assert entry.needs_model
         assert not entry.is_ready(job.clock.now() + CONTACT_SECONDS / 2)
         assert entry.is_ready(job.clock.now() + CONTACT_SECONDS)
-
-
-def test_a_starved_job_keeps_its_place_in_the_queue(post_shards: PostShards) -> None:
-    job, order = post_shards(num_verifiers=3)
-    del job.storage.blobs[order[0]]
-    job.start().chain.list_jobs = lambda **_: [JOB]
-    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
-        table.refresh(job.chain.confirmed_block())
-        entry = table._entries[JOB]
-        place = table._to_candidate(entry, Mock()).position
-        entry.statuses = tuple(job.parties[0].coordinator.get_statuses(JOB))
-
-        assert [seen.status.state for seen in entry.statuses].count("starved") == 3
-        assert table._to_candidate(entry, Mock()).position == place
-
-
-def test_one_verifier_of_three_cannot_send_the_workers_away(post_shards: PostShards) -> None:
-    job, _ = post_shards(num_verifiers=3)
-    holder = Holder(job.start())
-    job.clock.advance(MIN_HOLD_SECONDS)
-    job.settle()
-    holder.verifier_state = "suspended"
-    holder.update()
-
-    assert holder.holds_slot
 
 
 def test_a_swarm_pays_the_replica_that_has_data_and_then_waits(post_shards: PostShards) -> None:
@@ -294,7 +265,7 @@ def test_nobody_is_blamed_for_a_lost_shard_that_the_verifier_has_read(
     if is_newcomer:
         job.accept()
         job.claim(0, qualifies=False)
-        job.verifiers.append(Verifier(job, job.parties[0]))
+        job.restart_verifier()
         job.settle()
     else:
         job.start()
@@ -305,9 +276,9 @@ def test_nobody_is_blamed_for_a_lost_shard_that_the_verifier_has_read(
     assert job.dropped == set()
 
 
-def test_a_sample_is_settled_after_the_submitter_has_deleted_its_shards(post_shards: PostShards) -> None:
+def test_a_pay_period_is_settled_after_the_submitter_has_deleted_its_shards(post_shards: PostShards) -> None:
     job, order = post_shards(replicas=2, steps=8)
-    job.start().verifiers[0].replays.is_held = True
+    job.start().verifier.replays.is_held = True
     for _ in range(4):
         job.train_round()
     for digest in order:

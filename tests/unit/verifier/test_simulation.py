@@ -3,45 +3,38 @@
 from __future__ import annotations
 
 import os
+import secrets
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from lab.bench.pay_periods import add_by_stages
 from sentinel_market.protocol.settlement import Outcome
 from testbed.memory_chain.job import PostedJob
-from testbed.simulation.assertions import find_excess_pay
 from testbed.simulation.failures import Failure
-from testbed.simulation.scenario import JobPlan, Scenario, make_trial
+from testbed.simulation.machine import KILL_POINTS
+from testbed.simulation.scenario import JobPlan, Scenario
 from testbed.simulation.world import simulate
-from verifier.audits.replays import find_false_claim
-from verifier.audits.settlements import Settler
+from verifier.audits.auditor import Auditor
+from verifier.audits.period_store import PeriodStore
+from verifier.audits.replays import find_false_claims
 
 NUM_SEEDS = 100
-CLOSING_TRIAL = make_trial("true only before a closing")
+UNJUSTIFIED = "is PASSED without such a replay"
 
 
-def find_violations(num_seeds: int = NUM_SEEDS, scenario: Scenario | None = None) -> str:
-    """Play seeds until an assertion breaks, and return the violations, or "" if none breaks."""
-    results = []
-    for seed in range(num_seeds):
-        results.append(simulate(seed, scenario))
-        violations = [*results[-1].violations, *find_excess_pay(results)]
-        if violations:
-            return f"seed {seed}: {violations}"
-    return ""
-
-
-@pytest.mark.parametrize("seed", [3, 4, 5])
+@pytest.mark.parametrize("seed", [2, 3, 4])
 def test_the_assertions_hold(seed: int) -> None:
     result = simulate(seed)
 
     assert result.violations == []
-    assert find_excess_pay([result]) == []
     assert result.events["forge"] > 0
-    assert result.events["passed sample"] > 0
+    assert result.events["passed period"] > 0
 
 
 @pytest.mark.soak
@@ -50,13 +43,34 @@ def test_the_assertions_hold_over_many_seeds() -> None:
     results = [simulate(seed) for seed in range(NUM_SEEDS)]
 
     assert {seed: result.violations for seed, result in enumerate(results) if result.violations} == {}
-    assert find_excess_pay(results) == []
     assert sum(result.gain for result in results) <= 0
     events = sum((result.events for result in results), Counter())
     assert events.keys() >= {"post a decoy", "qualify falsely", "forge", "withhold", "leave", "close", "slash"}
-    assert events.keys() >= {"spoiled sample", "granted sample", "crash of a judge", "crash of a coordinator"}
+    assert events.keys() >= {"spoiled period", "decision of the owner", "tainted job", "success job"}
+    assert events.keys() >= {"crash of a judge", "crash of a coordinator", "lost disk", "lost feed"}
     assert events.keys() >= {f"{failure} of a verifier" for failure in Failure}
+    assert events.keys() >= {f"kill {moment} a {point}" for moment in ("before", "after") for point in KILL_POINTS}
     assert events["complete job"] >= NUM_SEEDS
+
+
+@pytest.mark.slow
+def test_honest_workers_get_all_their_pay_from_a_verifier_that_is_killed_again_and_again() -> None:
+    plan = JobPlan(replicas=2, stages=2, rounds=12, num_audits=5, num_cheats=0)
+    result = simulate(0, Scenario(jobs=(plan,), coalition=(), kill_rate=0.25))
+
+    assert result.violations == []
+    assert (result.events["success job"], result.events["decision of the owner"]) == (1, 0)
+    points = ("record", "closing", "settlement")
+    assert result.events.keys() >= {f"kill {moment} a {point}" for moment in ("before", "after") for point in points}
+
+
+def test_a_slash_of_the_last_held_pay_makes_no_success_while_the_verifier_is_down() -> None:
+    plan = JobPlan(replicas=3, rounds=2, num_audits=0, num_cheats=1)
+    scenario = Scenario(jobs=(plan,), coalition=("always false",), num_judges=2, kill_rate=0.25)
+    results = [simulate(seed, scenario) for seed in range(26, 34)]
+
+    assert [violation for result in results for violation in result.violations] == []
+    assert all(result.events["slash"] and not result.events["success job"] for result in results)
 
 
 @pytest.mark.slow
@@ -85,47 +99,104 @@ def test_seeds_replay_exactly_in_another_process(pytestconfig: pytest.Config) ->
     assert simulate(0).digest in output
 
 
-@pytest.mark.soak
-def test_it_finds_a_sample_that_always_takes_the_newest_update(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An unfair draw shows only in the sums, and soonest if all slots exploit it."""
-    assert find_violations(4, CLOSING_TRIAL) == ""
-    monkeypatch.setattr("verifier.audits.reservoir.Reservoir._replaces", lambda *_: True)
-    assert "1: the coalition has got the pay" in find_violations(4, CLOSING_TRIAL)
+def keep_the_newest_update(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
 
 
-@pytest.mark.soak
-def test_it_finds_that_two_passes_of_three_release_pay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Settler, "_awaits_peer", lambda *_: False)
-    assert "after 2 of 3 passed audits" in find_violations()
+def draw_for_each_stage(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("verifier.audits.period_store.add_update", add_by_stages)
 
 
-@pytest.mark.soak
-def test_it_finds_a_replay_of_only_the_workers_own_stage(monkeypatch: pytest.MonkeyPatch) -> None:
-    def replay_own_stage(context: Any, claims: Any, tensors: Any, **options: Any) -> Any:
-        own = [claim for claim in claims if claim.signed.message.worker == options["worker"]]
-        return find_false_claim(context, own or claims, tensors, **options)
+def change_at_restart(patch: pytest.MonkeyPatch, change: Callable[[Any], dict[str, Any]]) -> None:
+    """Change some fields of the periods' file whenever the verifier has read it."""
+    load = PeriodStore.__init__
 
-    monkeypatch.setattr("verifier.audits.auditor.find_false_claim", replay_own_stage)
-    assert "is released after 0 of" in find_violations()
+    def load_and_change(store: PeriodStore, *args: Any) -> None:
+        load(store, *args)
+        store._saved = store._saved.model_copy(update=change(store._saved))
 
-
-@pytest.mark.soak
-def test_it_finds_the_release_of_a_sample_that_cannot_be_replayed(monkeypatch: pytest.MonkeyPatch) -> None:
-    add_verdict = Settler.add_verdict
-
-    def fail_open(settler: Settler, sample: Any, outcome: Outcome, reason: str = "") -> None:
-        add_verdict(settler, sample, Outcome.PASSED if outcome is Outcome.PENDING else outcome, reason)
-
-    monkeypatch.setattr(Settler, "add_verdict", fail_open)
-    assert "is released after" in find_violations()
+    patch.setattr(PeriodStore, "__init__", load_and_change)
 
 
-@pytest.mark.soak
-def test_it_finds_a_stake_that_is_freed_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+def change_the_secret_at_a_restart(patch: pytest.MonkeyPatch) -> None:
+    change_at_restart(patch, lambda _: {"secret": secrets.token_bytes(32).hex()})
+
+
+def give_new_numbers_at_a_restart(patch: pytest.MonkeyPatch) -> None:
+    def renumber(saved: Any) -> dict[str, Any]:
+        closed = dict(enumerate(saved.closed.values(), start=saved.last_number + 1))
+        return {"closed": closed, "last_number": saved.last_number + len(closed)}
+
+    change_at_restart(patch, renumber)
+
+
+def close_a_period_after_its_replay(patch: pytest.MonkeyPatch) -> None:
+    close, decide = PeriodStore.close, PeriodStore.decide
+
+    def close_and_decide(store: PeriodStore, update: Any, outcome: Outcome) -> None:
+        close(store, update)
+        decide(store, update, outcome)
+
+    patch.setattr(PeriodStore, "close", lambda *_: None)
+    patch.setattr(PeriodStore, "decide", close_and_decide)
+
+
+def release_steps_that_missed_the_draw(patch: pytest.MonkeyPatch) -> None:
+    add_rounds = PeriodStore.add_rounds
+
+    def add_missed_steps(store: PeriodStore, rounds: Any, job: Any) -> None:
+        add_rounds(store, rounds, job)
+        periods = {}
+        for account, period in store.open.items():
+            closed = sum(other.steps for other in store._saved.closed.values() if other.account == account)
+            held = store._market.get_position(job.id, account).steps.held
+            periods[account] = period.model_copy(update={"steps": max(period.steps, held - closed)})
+        store._save(open=periods)
+
+    patch.setattr(PeriodStore, "add_rounds", add_missed_steps)
+
+
+def replay_only_the_last_stage(patch: pytest.MonkeyPatch) -> None:
+    def replay(checker: Any, step: Any, *args: Any, **options: Any) -> Any:
+        return find_false_claims(checker, replace(step, updates=step.updates[-1:]), *args, **options)
+
+    patch.setattr("verifier.audits.auditor.find_false_claims", replay)
+
+
+def release_what_cannot_be_replayed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Auditor, "_give_up", lambda auditor, update, _: auditor._periods.decide(update, Outcome.PASSED))
+
+
+def hide_that_a_false_update_was_merged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("sentinel_market.verification.periods.RecordedUpdate.merged_round", 0)
+
+
+def free_the_stake_with_its_slot(patch: pytest.MonkeyPatch) -> None:
     find_end = PostedJob._find_reservation_end
 
     def end_with_lease(job: PostedJob, worker: str, reservation: Any) -> int:
         return find_end(job, worker, reservation) if reservation.open_leases else 0
 
-    monkeypatch.setattr(PostedJob, "_find_reservation_end", end_with_lease)
-    assert "without the stake for a slash" in find_violations()
+    patch.setattr(PostedJob, "_find_reservation_end", end_with_lease)
+
+
+FAULTS = {
+    keep_the_newest_update: UNJUSTIFIED,
+    draw_for_each_stage: UNJUSTIFIED,
+    change_the_secret_at_a_restart: UNJUSTIFIED,
+    give_new_numbers_at_a_restart: "twice",
+    close_a_period_after_its_replay: UNJUSTIFIED,
+    release_steps_that_missed_the_draw: UNJUSTIFIED,
+    replay_only_the_last_stage: UNJUSTIFIED,
+    release_what_cannot_be_replayed: UNJUSTIFIED,
+    hide_that_a_false_update_was_merged: "hides the false update",
+    free_the_stake_with_its_slot: "without the stake for a slash",
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("plant", FAULTS, ids=lambda plant: plant.__name__)
+def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    violations = (violation for seed in range(NUM_SEEDS) for violation in simulate(seed).violations)
+    assert any(FAULTS[plant] in violation for violation in violations)

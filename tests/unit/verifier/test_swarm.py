@@ -1,8 +1,9 @@
-"""A swarm's rounds at its verifiers: the merge, audits, cuts and newcomers."""
+"""A swarm's rounds at its verifier: the merge, audits, deadlines and newcomers."""
 
 from __future__ import annotations
 
 import gc
+import shutil
 import threading
 from dataclasses import replace
 from typing import Any
@@ -21,12 +22,10 @@ from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
-    CutMessage,
-    DivergedMessage,
     Reason,
+    RoundMessage,
     UpdateMessage,
     ValidationLossMessage,
-    VoteMessage,
 )
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
@@ -36,7 +35,6 @@ from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
 from testbed.rounds import train_round
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.steps.checker import StepChecker
-from verifier.steps.cuts import make_cut
 
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
 BRIEF = replace(ROUNDS, seconds=5)
@@ -91,7 +89,7 @@ def test_the_next_update_is_downloaded_while_one_is_checked(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{"stages": 2, "num_verifiers": 3}, {"local_steps": 3, "bits": 2}])
+@pytest.mark.parametrize("options", [{"stages": 2}, {"local_steps": 3, "bits": 2}])
 def test_the_recorded_state_has_the_bits_of_a_local_run(start_job: StartJob, options: dict[str, Any]) -> None:
     size = options.get("local_steps", 1)
     job = start_job(replicas=2, steps=6 * size - 1, **options)
@@ -112,19 +110,19 @@ def test_the_recorded_state_has_the_bits_of_a_local_run(start_job: StartJob, opt
 @pytest.mark.slow
 def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> None:
     job = start_job(replicas=2, stages=2)
-    assert job.verifiers[0].num_runs == [1, 1]  # One qualifying step serves all workers of a stage.
+    assert job.verifier.num_runs == [1, 1]  # One qualifying step serves all workers of a stage.
 
     job.train_round()
 
     assert job.paid_steps() == 1
-    assert job.verifiers[0].num_runs == [1, 1]
+    assert job.verifier.num_runs == [1, 1]
     assert not any(map(job.list_proven, job.workers))
 
 
 @pytest.mark.slow
-def test_a_verifier_keeps_no_update_in_memory_and_one_of_each_sample_on_disk(start_job: StartJob) -> None:
+def test_a_verifier_keeps_no_update_in_memory_and_one_of_each_pay_period_on_disk(start_job: StartJob) -> None:
     job = start_job(replicas=3, stages=2)
-    spool = job.parties[0].directory / JOB / "updates"
+    spool = job.party.directory / JOB / "updates"
     gc.collect()
     before = sum(type(item) is Update for item in gc.get_objects())
     job.train_round(skip=[LeaseId(4, 1)])
@@ -136,8 +134,9 @@ def test_a_verifier_keeps_no_update_in_memory_and_one_of_each_sample_on_disk(sta
     job.wait_for_record()
     job.train_round()
 
-    payroll = job.snapshot.job.payroll
-    assert len(list(spool.glob("*.json"))) == payroll.num_samples < payroll.steps.held
+    kept = {period.kept for period in job.verifier.loop.open_periods}
+    assert len(kept) <= len(list(spool.glob("*.json"))) <= len(kept) + 1  # A replay may have ended in this round.
+    assert len(kept) < job.snapshot.job.recorded_steps
 
 
 @pytest.mark.slow
@@ -163,11 +162,11 @@ def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monk
 
     assert job.records[-1].cursors == (1, 1, 1)
     assert job.list_proven(SECOND) == [0]
-    assert job.last_vote.flagged == (1,)
+    assert job.last_round.flagged == (1,)
 
 
 @pytest.mark.slow
-def test_a_round_ends_at_the_cut_and_the_missing_batch_is_read_next(start_job: StartJob) -> None:
+def test_a_round_ends_at_the_deadline_and_the_missing_batch_is_read_next(start_job: StartJob) -> None:
     job = start_job(replicas=3, rounds=BRIEF)
     job.train_round(skip=[THIRD])
 
@@ -177,47 +176,40 @@ def test_a_round_ends_at_the_cut_and_the_missing_batch_is_read_next(start_job: S
     assert [replica.members for replica in job.snapshot.plan.replicas] == [(SECOND,), (THIRD,), (FIRST,)]
 
 
-def test_no_cut_comes_before_an_update(start_job: StartJob) -> None:
+def test_no_deadline_comes_before_an_update(start_job: StartJob) -> None:
     job = start_job(replicas=2, rounds=BRIEF)
-    job.wait(20)
 
-    assert not job.messages(CutMessage)
+    assert job.wait_for_record(limit=20) is None
 
 
-def test_verifiers_agree_on_the_updates_before_the_thresholds_cut(start_job: StartJob) -> None:
-    job = start_job(replicas=3, num_verifiers=3)
-    cut = make_cut(job.verifiers[0].session, job.snapshot)
-    job.train(replica=0, settle=False)
-    job.post(job.parties[0], cut)
-    job.post(job.workers[FIRST], cut)
-    job.post(job.parties[1], cut.model_copy(update={"feed": "lost"}))
-    job.train(replica=1, settle=False)
-    job.post(job.parties[2], cut)
-    job.train(replica=2)
+def test_an_update_that_is_in_the_feed_at_the_deadline_is_not_late_although_the_verifier_is_slow(
+    start_job: StartJob,
+) -> None:
+    job = start_job(replicas=3, rounds=BRIEF)
+    job.train(replica=0)
+    job.train(replica=1, settle=False)  # The verifier's copy of the feed lacks it.
+    job.clock.advance(2 * BRIEF.seconds)
+    job.verifier.presence.renew()
+    job.verifier.session.on_wait = float
+    while not job.messages(RoundMessage)[-1].record.work:
+        job.verifier.loop.advance()
+    job.settle()
 
     assert job.records[-1].cursors == (1, 1, 0)
 
 
-@pytest.mark.parametrize(("precedes_cut", "faulty"), [(True, (SECOND,)), (False, ())])
-def test_a_report_of_nan_counts_only_before_the_cut(
-    start_job: StartJob, precedes_cut: bool, faulty: tuple[LeaseId, ...]
-) -> None:
+def test_a_false_report_of_nan_drops_a_worker_of_synchronous_steps(start_job: StartJob) -> None:
     job = start_job(replicas=2)
-    run = job.snapshot.plan.find_replica(SECOND).run
-    false_report = job.workers[SECOND], DivergedMessage(job=JOB, worker=SECOND, run=run, replica=1, cursor=0)
-    cut = job.parties[0], make_cut(job.verifiers[0].session, job.snapshot)
-    job.train(replica=0, settle=False)
-
-    for sender, message in (false_report, cut) if precedes_cut else (cut, false_report):
-        job.post(sender, message)
-    job.settle()
+    job.train_round(lies={SECOND: ("gradient", overflow)})
 
     assert job.records[-1].cursors == (1, 0)
-    assert job.records[-1].faulty == faulty
+    assert job.records[-1].faulty == (SECOND,)
 
 
 @pytest.mark.slow
-def test_a_worker_that_misses_every_second_cut_pushes_no_replica_past_the_jobs_batches(start_job: StartJob) -> None:
+def test_a_worker_that_is_often_late_pushes_no_replica_past_the_jobs_batches(
+    start_job: StartJob,
+) -> None:
     job = start_job(replicas=2, steps=10, rounds=replace(ROUNDS, seconds=1))
     for skip in ([FIRST], []) * 2:
         job.train_round(skip=skip)
@@ -231,21 +223,10 @@ def test_a_worker_that_misses_every_second_cut_pushes_no_replica_past_the_jobs_b
 
 
 @pytest.mark.slow
-def test_a_verifier_that_accuses_all_replicas_causes_one_audit(start_job: StartJob) -> None:
-    job = start_job(replicas=2, num_verifiers=3)
-    job.verifiers[2].is_active = False
-    for worker in (FIRST, SECOND):
-        job.accuse(job.parties[2], worker)
-    job.train_round()
-
-    assert job.verifiers[0].num_runs == [2]  # The other is the qualifying step.
-
-
-@pytest.mark.slow
 def test_quick_rounds_do_not_pile_up_the_checkpoints_that_await_an_evaluation(start_job: StartJob) -> None:
     sizes = {"batch_size": 1, "microbatch_size": 1, "eval_sequences": 8}
     job = start_job(replicas=2, local_steps=8, steps=160, eval_steps=16, **sizes)
-    verifier = job.verifiers[0]
+    verifier = job.verifier
     verifier.session.on_wait = float
     for _ in range(3):
         job.train_round(settle=False)
@@ -258,7 +239,9 @@ def test_quick_rounds_do_not_pile_up_the_checkpoints_that_await_an_evaluation(st
 
 
 @pytest.mark.slow
-def test_a_stage_that_delivers_just_before_each_cut_does_not_get_its_neighbour_dropped(start_job: StartJob) -> None:
+def test_a_stage_that_delivers_just_before_each_deadline_gets_no_neighbour_dropped(
+    start_job: StartJob,
+) -> None:
     job = start_job(replicas=2, stages=2, rounds=BRIEF)
     for _ in range(2):
         late = job.snapshot.plan.find_replica(SECOND)
@@ -281,7 +264,7 @@ def test_a_silent_stage_cannot_keep_the_same_neighbour_from_its_pay(start_job: S
     assert job.paid_steps(FIRST) == 1
 
 
-def test_the_sender_of_a_malformed_tensor_is_blamed_at_the_cut_and_not_its_neighbour(start_job: StartJob) -> None:
+def test_the_sender_of_a_malformed_tensor_is_blamed_at_the_deadline_and_not_its_neighbour(start_job: StartJob) -> None:
     job = start_job(replicas=2, stages=2, rounds=BRIEF)
     job.storage.blobs[junk := digest_blob(b"junk")] = b"junk"
     job.train(replica=1)
@@ -299,8 +282,8 @@ def test_a_worker_that_has_lost_contact_holds_a_round_up_only_for_a_contact_peri
 
     assert job.wait_for_record() < 70
     assert job.paid_steps() == 1
-    assert job.last_vote.drops == (Reason(cause=Cause.LOST_CONTACT),)
-    assert job.verifiers[0].num_runs == [1]
+    assert job.last_round.drops == (Reason(cause=Cause.LOST_CONTACT),)
+    assert job.verifier.num_runs == [1]
 
 
 @pytest.mark.slow
@@ -346,7 +329,6 @@ def test_the_first_round_waits_a_while_for_all_replicas(post_job: StartJob) -> N
     job = post_job(replicas=2, rounds=BRIEF)
     job.accept()
     job.claim(0)
-    job.verifiers = [None]
     job.restart_verifier()
 
     assert 0 <= job.wait_for_record() - ROUNDS.timeout_seconds <= 2
@@ -369,7 +351,7 @@ def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
 
     assert job.dropped == {newcomer}
     assert job.reported == []
-    assert next(vote.drops for vote in job.messages(VoteMessage) if vote.drops) == (Reason(cause=cause),)
+    assert next(message.drops for message in job.messages(RoundMessage) if message.drops) == (Reason(cause=cause),)
 
 
 def test_a_record_drops_one_lease_of_a_slot_at_most_because_the_contract_takes_no_more(start_job: StartJob) -> None:
@@ -390,12 +372,11 @@ def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: Sta
     job = post_job(replicas=2)
     job.accept()
     job.claim(0, qualifies=False)
-    job.verifiers = [None]
     job.restart_verifier().stages[0].lie = ("gradient", overflow)
     job.settle()
 
     assert job.records[-1].last
-    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
     assert job.dropped == set()
 
 
@@ -405,25 +386,32 @@ def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: p
     job.train_round()
 
     assert job.records[-1].last
-    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
     assert job.paid_steps() == 0
 
 
-@pytest.mark.slow
-def test_a_verifier_that_has_missed_rounds_follows_the_merged_updates(start_job: StartJob) -> None:
-    job = start_job(replicas=2, num_verifiers=3, local_steps=2)
-    job.verifiers[2].is_active = False
-    job.wait(61)
-    for _ in range(2):
-        job.train_round()
-        job.wait(10)
-    job.restart_verifier(2)
-    job.verifiers[0].is_active = False
-    job.wait(61)
-    job.train_round()
-    job.wait(10)
+def test_a_record_that_ends_a_failed_job_drops_nobody_for_being_late(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(replicas=2)
+    monkeypatch.setattr("verifier.rounds.swarm.merge_round", Mock(side_effect=NonFiniteError("it overflows")))
+    del job.worker_states[SECOND]
+    job.train_round(skip=[SECOND])
+    job.wait_for_record()
 
-    assert job.records[-1].cursors == (6, 6)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
+    assert job.dropped == set()
+
+
+@pytest.mark.slow
+def test_a_verifier_that_has_lost_its_disk_follows_the_merged_updates(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=2)
+    job.train_round()
+    shutil.rmtree(job.party.directory)
+    job.restart_verifier()
+    job.train_round()
+
+    assert recorded_state(job) == train_locally(job, [[(0, 0), (1, 0)], [(0, 2), (1, 2)]])
 
 
 def test_no_record_vouches_for_false_weights_in_a_starting_manifest(post_job: StartJob) -> None:
@@ -480,7 +468,6 @@ def test_local_steps_train_only_while_an_eighth_of_the_slots_has_qualified(post_
     job.accept()
     job.claim(0)
     second = job.claim(1, qualifies=False)
-    job.verifiers = [None]
     job.restart_verifier()
     job.settle()
     assert len(job.records) == 1
@@ -494,7 +481,7 @@ def test_local_steps_train_only_while_an_eighth_of_the_slots_has_qualified(post_
     assert job.paid_steps() == job.paid_steps(second) == 2
     assert roster(job) == set()
     assert job.wait_for_record(limit=2 * CONTACT_SECONDS) is None
-    assert not job.verifiers[0].is_active  # The verifier is free for other jobs.
+    assert not job.verifier.is_active  # The verifier is free for other jobs.
 
     third = job.claim(5)
     job.restart_verifier()

@@ -11,7 +11,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, scale
-from verifier.steps.cuts import is_cut_due
+from verifier.rounds.swarm import is_past_deadline
 
 pytestmark = pytest.mark.usefixtures("toy_model")
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
@@ -31,9 +31,9 @@ def run_round(job: ScriptedJob, *paces: int) -> None:
 
 
 @pytest.mark.parametrize(("num_delivered", "seconds"), [(4, 100), (3, 110), (2, 200), (1, 200)])
-def test_the_fewer_have_delivered_the_later_is_the_cut(num_delivered: int, seconds: int) -> None:
-    assert not is_cut_due(num_delivered=num_delivered, num_replicas=4, seconds=seconds - 1, stated_seconds=100)
-    assert is_cut_due(num_delivered=num_delivered, num_replicas=4, seconds=seconds, stated_seconds=100)
+def test_the_fewer_have_delivered_the_later_is_the_deadline(num_delivered: int, seconds: int) -> None:
+    assert not is_past_deadline(num_delivered=num_delivered, num_replicas=4, seconds=seconds - 1, stated_seconds=100)
+    assert is_past_deadline(num_delivered=num_delivered, num_replicas=4, seconds=seconds, stated_seconds=100)
 
 
 def test_short_updates_do_not_end_a_round_before_its_time(start_job: StartJob) -> None:
@@ -46,7 +46,7 @@ def test_short_updates_do_not_end_a_round_before_its_time(start_job: StartJob) -
 
 @pytest.mark.slow
 def test_the_lowest_cursor_goes_to_the_worker_with_the_most_steps(start_job: StartJob) -> None:
-    job = start_job(replicas=3, local_steps=4, rounds=BRIEF, num_verifiers=3)
+    job = start_job(replicas=3, local_steps=4, rounds=BRIEF)
     run_round(job, 1, 3, 2)
 
     assert job.records[-1].cursors == (1, 3, 2)
@@ -83,16 +83,15 @@ def test_a_full_swarm_with_fewer_steps_than_replicas_starts_at_once(start_job: S
 
 
 @pytest.mark.slow
-def test_restarted_verifiers_drop_a_paid_laggard_without_burning_its_deposit(start_job: StartJob) -> None:
-    job = start_job(replicas=2, rounds=BRIEF, num_verifiers=3)
+def test_a_restarted_verifier_drops_a_paid_laggard_without_burning_its_deposit(start_job: StartJob) -> None:
+    job = start_job(replicas=2, rounds=BRIEF)
     for steps in (0, 0, 1, 0, 0, 0):
         run_round(job, 1, steps)
     assert job.dropped == set()
-    job.restart_verifier(0)
-    job.restart_verifier(1)
+    job.restart_verifier()
     run_round(job, 1, 0)
 
-    assert job.last_vote.drops == (Reason(cause=Cause.LAGGARD),)
+    assert job.last_round.drops == (Reason(cause=Cause.LAGGARD),)
     assert not job.chain.get_lease(JOB, SECOND).burnt
 
 
@@ -105,7 +104,7 @@ def test_an_unpaid_laggard_loses_its_deposit_only_if_it_stays(start_job: StartJo
     if not job.dropped:
         run_round(job, 1, 0)
 
-    assert job.last_vote.drops == (Reason(cause=Cause.STAYED),)
+    assert job.last_round.drops == (Reason(cause=Cause.STAYED),)
     assert job.chain.get_lease(JOB, SECOND).burnt
 
 
@@ -115,7 +114,7 @@ def test_a_worker_that_gives_up_causes_no_replay_while_another_is_at_work(start_
     job.leave(SECOND)
     job.wait(30)
 
-    assert job.verifiers[0].num_runs == [1]  # That is the qualifying step.
+    assert job.verifier.num_runs == [1]  # That is the qualifying step.
 
 
 @pytest.mark.usefixtures("toy_model")
@@ -123,7 +122,6 @@ def test_false_qualifying_steps_cause_one_record_in_a_rounds_time_and_end_no_job
     job = post_job(replicas=2, rounds=replace(ROUNDS, seconds=2))
     job.chain.network = replace(job.chain.network, gas_price=10**6)
     job.accept()
-    job.verifiers = [None]
     job.restart_verifier()
     for _ in range(120):
         if job.snapshot.job.slots[0].vacant:
@@ -138,7 +136,6 @@ def test_false_qualifying_steps_cause_one_record_in_a_rounds_time_and_end_no_job
 def test_a_verifier_that_loads_an_empty_swarm_again_does_not_wait_for_another_round(post_job: StartJob) -> None:
     job = post_job(replicas=2, rounds=replace(ROUNDS, seconds=20))
     job.accept()
-    job.verifiers = [None]
     job.restart_verifier()
     for _ in range(2):
         job.qualify(job.claim(0, qualifies=False), ("gradient", scale(2)))

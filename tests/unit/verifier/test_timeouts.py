@@ -12,10 +12,10 @@ from sentinel_market.node.clock import Clock
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import Reason, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import Reason, UpdateMessage
 from sentinel_market.protocol.status import Awaited
 from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
-from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, overflow, scale
 from tests.unit.worker.support import accepted_job, worker_status
 from verifier.rounds.drops import find_droppable
 from verifier.rounds.timeouts import Deadline, WorkerClocks, find_deadline
@@ -26,16 +26,12 @@ SLOW_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
 
 
 def after(seconds: int) -> Any:
-    """A verifier acts in the poll that follows a deadline, and a second signature takes another."""
+    """The verifier decides in the poll that follows a deadline, and sending the record may take another."""
     return pytest.approx(seconds + 1.5, abs=0.5)
 
 
 def withhold(worker: LeaseId) -> Any:
     return lambda message: None if message.worker == worker else message
-
-
-def has_voted_to_drop(job: ScriptedJob) -> bool:
-    return any(vote.record.dropped for vote in job.messages(VoteMessage))
 
 
 @pytest.mark.parametrize(
@@ -95,15 +91,15 @@ def test_only_the_first_to_leave_a_replica_is_blamed_and_nobody_in_a_closed_job(
 
 @pytest.mark.slow
 def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_steps(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3, audit="all")
+    job = start_job(audit="all")
     job.train(2)
     del job.worker_states[FIRST]
 
     assert job.wait_for_record() == after(CONTACT_SECONDS)
     assert job.dropped == {FIRST}
     assert job.paid_steps() == 2
-    assert job.last_vote.drops == (Reason(cause=Cause.LOST_CONTACT),)
-    assert job.verifiers[0].num_runs == [2]
+    assert job.last_round.drops == (Reason(cause=Cause.LOST_CONTACT),)
+    assert job.verifier.num_runs == [2]
     assert job.findings == []
 
 
@@ -113,15 +109,15 @@ def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its
 
     assert job.wait_for_record() == after(SLOW_SECONDS)
     assert job.dropped == {FIRST}
-    assert job.last_vote.drops == (Reason(cause=Cause.TOO_SLOW),)
-    assert job.verifiers[0].num_runs == [3]
+    assert job.last_round.drops == (Reason(cause=Cause.TOO_SLOW),)
+    assert job.verifier.num_runs == [3]
 
 
 def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) -> None:
     job = start_job()
     job.wait(20)
 
-    status, _ = job.storage.statuses[job.parties[0].key.address]
+    status, _ = job.storage.statuses[job.party.key.address]
     assert status.state == "working"
     assert status.awaited == (Awaited(worker=FIRST, seconds=20, seconds_left=200),)
 
@@ -159,14 +155,14 @@ def test_a_step_that_is_too_slow_at_the_verifier_too_ends_the_job_without_a_drop
 
 def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_everywhere(start_job: StartJob) -> None:
     job = start_job()
-    job.verifiers[0].stages[0].lie = ("gradient", overflow)
+    job.verifier.stages[0].lie = ("gradient", overflow)
     job.worker_states[FIRST] = "skipping"
     job.settle()
     del job.worker_states[FIRST]
     job.wait_for_record()
 
     assert job.dropped == set()
-    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
 
 
 def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job: StartJob) -> None:
@@ -218,7 +214,7 @@ def test_no_time_counts_while_a_verifier_cannot_read(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     job = start_job()
-    verifier = job.verifiers[0]
+    verifier = job.verifier
     if lost == "feed":
         monkeypatch.setattr(type(verifier.session), "is_connected", False)
     else:
@@ -236,36 +232,13 @@ def test_a_verifier_that_was_suspended_gives_a_new_contact_period(start_job: Sta
     assert job.wait_for_record() == after(CONTACT_SECONDS)
 
 
-def test_no_time_counts_while_too_few_verifiers_work(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3)
-    job.verifiers[1].is_active = job.verifiers[2].is_active = False
-    job.verifiers[2].presence.set("queued")
-    for _ in range(SLOW_SECONDS // 10 + 2):
-        job.verifiers[2].presence.renew()
-        job.wait(10)
-
-    assert not has_voted_to_drop(job)
-
-
-@pytest.mark.slow
-def test_no_time_counts_while_a_record_is_due(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=2, rounds=replace(ROUNDS, seconds=1))
-    job.parties[1].coordinator.hides = lambda message: isinstance(message, UpdateMessage)
-    job.train()
-    job.wait(SLOW_SECONDS + 10)
-
-    own = [signed.message for signed in job.storage.feed if signed.signer == job.parties[0].key.address]
-    own_votes = [message for message in own if isinstance(message, VoteMessage)]
-    assert [(vote.record.cursors, vote.record.dropped) for vote in own_votes[2:]] == [((1,), ())]
-
-
 @pytest.mark.slow
 def test_a_verifier_whose_uploads_are_refused_says_so_and_blames_nobody(start_job: StartJob) -> None:
     job = start_job()
     job.storage.max_blob_bytes = 10
-    job.verifiers[0].session.outbox.add("evidence", blobs=[bytes(11)])
+    job.verifier.session.outbox.add("evidence", blobs=[bytes(11)])
     job.wait(SLOW_SECONDS + 10)
-    status, _ = job.storage.statuses[job.parties[0].key.address]
+    status, _ = job.storage.statuses[job.party.key.address]
     assert status.state == "queued"
     assert status.reason == "the limit is 10"
 
@@ -316,11 +289,11 @@ def test_a_worker_that_cannot_upload_is_excused_only_while_the_verifier_cannot_e
     start_job: StartJob, is_true: bool
 ) -> None:
     job = start_job()
-    job.storage.max_blob_bytes = 1000 if is_true else None  # A vote still fits.
+    job.storage.max_blob_bytes = 1000 if is_true else None  # A round's message still fits.
     job.worker_reasons[FIRST] = "the limit is 1,000"
     if is_true:
         assert job.wait_for_record(SLOW_SECONDS + 100) is None
-        status, _ = job.storage.statuses[job.parties[0].key.address]
+        status, _ = job.storage.statuses[job.party.key.address]
         assert status.state == "queued"
         assert status.reason == "the limit is 1,000"
         job.storage.max_blob_bytes = None
@@ -338,7 +311,7 @@ def test_a_false_obstacle_does_not_keep_a_verifier_with_a_slow_uplink_uploading(
     def upload_slowly() -> None:
         job.clock.advance(CONTACT_SECONDS)
         send_status(job.workers[FIRST], JOB, "worker", "working", reason)
-        job.verifiers[0].presence.renew()
+        job.verifier.presence.renew()
 
     probe = Mock(side_effect=upload_slowly)
     monkeypatch.setattr("verifier.rounds.obstacles.StorageCheck._store_probe", probe)
@@ -350,7 +323,7 @@ def test_a_false_obstacle_does_not_keep_a_verifier_with_a_slow_uplink_uploading(
 
 def test_data_that_the_coordinator_has_lost_is_restored_before_a_worker_is_blamed(start_job: StartJob) -> None:
     job = start_job()
-    job.verifiers[0].session.outbox.add("job", blobs=[job.corpus.to_bytes()])
+    job.verifier.session.outbox.add("job", blobs=[job.corpus.to_bytes()])
     job.settle()
     del job.storage.blobs[job.spec.data.digest]
 
@@ -391,7 +364,7 @@ def test_a_worker_that_leaves_without_a_step_is_dropped_and_cannot_outwait_the_r
 
     assert job.wait_for_record() == after(seconds)
     assert job.dropped == {FIRST}
-    assert job.last_vote.drops == (Reason(cause=Cause.LEFT),)
+    assert job.last_round.drops == (Reason(cause=Cause.LEFT),)
     assert job.paid_steps() == 0
 
 
@@ -415,17 +388,29 @@ def test_a_stage_is_not_blamed_for_silence_after_its_neighbour_has_left(start_jo
     assert job.paid_steps(SECOND) == 1
 
 
-@pytest.mark.slow
-def test_a_verifier_that_has_not_seen_a_worker_leave_blames_nobody_and_the_others_give_in(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=2)
+def test_a_verifier_that_has_not_seen_a_worker_leave_blames_nobody(start_job: StartJob) -> None:
+    job = start_job()
     job.train()
     job.leave()
-    job.restart_verifier(1)
+    job.restart_verifier()
+    job.wait_for_record()
 
-    assert job.wait_for_record() == pytest.approx(ROUNDS.step_seconds + 3 * CONTACT_SECONDS + 4, abs=4)
-    assert has_voted_to_drop(job)
     assert job.dropped == set()
     assert job.paid_steps() == 1
+
+
+@pytest.mark.slow
+def test_no_time_counts_while_a_record_is_due(start_job: StartJob) -> None:
+    job = start_job(rounds=replace(ROUNDS, seconds=1))
+    job.chain.close_round = Mock()  # The chain takes the transaction, and does not include it.
+    job.chain.close_round.return_value.block = 0
+    job.train()
+    job.wait(SLOW_SECONDS + 10)
+    del job.chain.close_round
+    job.wait_for_record()
+    assert job.paid_steps() == 1
+
+    assert job.wait_for_record() > SLOW_SECONDS - 10
 
 
 def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob) -> None:
@@ -440,7 +425,7 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
     assert job.paid_steps() == 2
     assert job.dropped == set()
     assert job.uploaded_steps == {2}
-    assert not job.verifiers[0].is_active
+    assert not job.verifier.is_active
 
 
 def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_grace_period(
@@ -471,13 +456,3 @@ def test_steps_are_paid_only_while_there_is_time_to_slash_them(
 
     assert job.paid_steps() == paid_steps
     assert job.dropped == set()
-
-
-@pytest.mark.slow
-def test_verifiers_that_disagree_about_a_step_neither_pay_nor_drop_its_worker(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=2, audit="all")
-    job.train()
-    job.verifiers[0].stages[0].lie = ("gradient", scale(1.01))
-    job.train(3)
-
-    assert job.wait_for_record(CONTACT_SECONDS + SLOW_SECONDS) is None

@@ -21,12 +21,13 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.utils.errors import MalformedError
 from testbed.honest import train_on_records
 from testbed.models import load_test_model, write_model
@@ -129,34 +130,39 @@ def train_honestly(random: Random, job: ScriptedJob) -> None:
         assert job.dropped == set()
         if job.records[-1].last:
             break
-    job.wait(10)  # The samples are replayed after their records.
+    job.wait(10)  # The pay periods are replayed after their records.
     assert job.findings == []
 
 
 def is_damaged(job: ScriptedJob) -> bool:
-    causes = [vote.failure.cause for vote in job.messages(VoteMessage) if vote.failure]
+    causes = [message.failure.cause for message in job.messages(RoundMessage) if message.failure]
     return job.snapshot.job.payroll.damaged or Cause.DAMAGED in causes
 
 
 def has_learned(job: ScriptedJob, start: list[Checkpoint]) -> bool:
     """Return whether the job's steps, with none left out, end below the first loss and that of a uniform guess.
 
+    Weights that fail the row check have not learned, whatever their loss is.
     The recorded weights don't tell: at a ruinous rate, the few steps that pass the loss check may still help.
     """
     if job.spec.training.learning_rate * job.spec.training.weight_decay >= 1:
         return False  # Such a decay erases the matrices, which can lower the loss of random weights.
-    stages = job.build_stages()
+    stages, config = job.build_stages(), training_config(job.spec)
     batch = make_batch(job.corpus.train, list(range(64)), 64)
     losses = []
     try:
         end = train_on_records(job.spec, job.corpus, job.records, stages, start=start, checks_loss=False)
         for states in (start, end):
             weights = [state.weights for state in states]
-            losses.append(evaluate(stages, weights, batch, config=training_config(job.spec)).loss)
+            losses.append(evaluate(stages, weights, batch, config=config).loss)
     except NonFiniteError:
         return False
     before, after = losses
-    return after < min(before, math.log(job.spec.model.vocab_size)) - 0.02
+    start_rows, end_rows = (
+        measure_gradient_rows(stages, [state.weights for state in states], job.corpus.train, config=config)
+        for states in (start, end)
+    )
+    return not has_lost_rows(end_rows, start_rows) and after < min(before, math.log(job.spec.model.vocab_size)) - 0.02
 
 
 @pytest.mark.soak
@@ -184,7 +190,7 @@ def test_no_honest_worker_is_fined_in_an_unusual_job(models: list[ModelSection],
         if is_damaged(job):
             outcomes["damaged"] += 1
         else:
-            outcomes[job.failure if job.last_vote.failure else "trained"] += 1
+            outcomes[job.failure if job.last_round.failure else "trained"] += 1
 
     print(dict(outcomes))  # noqa: T201
     assert outcomes["trained"] > JOBS_PER_PART / 3

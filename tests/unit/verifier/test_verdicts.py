@@ -18,7 +18,7 @@ from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Reason, ValidationLossMessage, VoteMessage
+from sentinel_market.protocol.messages import Reason, RoundMessage, ValidationLossMessage
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
@@ -26,7 +26,7 @@ from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow
 
 SECOND = LeaseId(1, 1)
 LOCAL = {"replicas": 2, "local_steps": 2}
-ALL_DRAWN = {**LOCAL, "steps": 20, "samples_per_record": 2}
+ALL_DRAWN = {**LOCAL, "steps": 20, "num_audits": 100}
 DIVERGED = Reason(cause=Cause.DIVERGED)
 IN_PADDING = ("gradient", torch.ones_like)
 
@@ -48,22 +48,21 @@ def forge_round(job: ScriptedJob) -> None:
     job.settle()
 
 
-@pytest.mark.parametrize("num_verifiers", [1, 3])
 def test_a_finite_update_from_diverged_weights_is_slashed_and_ends_the_job(
-    start_job: StartJob, ruined: Checkpoint, num_verifiers: int
+    start_job: StartJob, ruined: Checkpoint
 ) -> None:
-    job = start_job(**ALL_DRAWN, start_states=[ruined], num_verifiers=num_verifiers)
+    job = start_job(**ALL_DRAWN, start_states=[ruined])
     forge_round(job)
 
     assert set(job.reported) == {FIRST, SECOND}
     assert {ruling.outcome for ruling in job.judge_reports()} == {"upheld"}
     assert job.records[-1].last
-    assert job.last_vote.failure == DIVERGED
+    assert job.last_round.failure == DIVERGED
 
 
 def test_a_replay_that_diverges_ends_no_job_whose_newest_weights_train(start_job: StartJob) -> None:
     job = start_job(**ALL_DRAWN)
-    verifier = job.verifiers[0]
+    verifier = job.verifier
     verifier.replays.is_held = True
     job.train_round()
     verifier.stages[0].lie = ("gradient", overflow)
@@ -74,7 +73,7 @@ def test_a_replay_that_diverges_ends_no_job_whose_newest_weights_train(start_job
     job.wait(3)
 
     assert job.reported == [FIRST]
-    assert not any(vote.failure for vote in job.messages(VoteMessage))
+    assert not any(message.failure for message in job.messages(RoundMessage))
     assert verifier.num_runs == num_runs
 
 
@@ -86,7 +85,7 @@ def test_a_job_whose_final_weights_diverge_is_not_complete_even_before_any_repla
 
     assert job.records[-1].last
     assert job.records[-1].total_steps == 0
-    assert job.last_vote.failure == DIVERGED
+    assert job.last_round.failure == DIVERGED
 
 
 def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
@@ -100,8 +99,8 @@ def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
 
 
 def test_a_tensor_whose_replay_overflows_does_not_shield_its_pipeline(start_job: StartJob) -> None:
-    job = start_job(replicas=2, stages=2, steps=20, samples_per_record=4)
-    job.verifiers[0].stages[0].lie = ("activation", overflow)
+    job = start_job(replicas=2, stages=2, steps=20, num_audits=100)
+    job.verifier.stages[0].lie = ("activation", overflow)
     job.train_round()
 
     assert FIRST in job.reported
@@ -133,7 +132,7 @@ def test_false_local_steps_that_break_a_rule_are_unpaid_and_reported(start_job: 
 
 def test_true_local_steps_that_break_a_rule_end_the_job_and_nobody_is_dropped(start_job: StartJob) -> None:
     job = start_job(**LOCAL)
-    job.verifiers[0].stages[0].lie = IN_PADDING
+    job.verifier.stages[0].lie = IN_PADDING
     job.train_round(lies={FIRST: IN_PADDING, SECOND: IN_PADDING})
 
     assert job.records[-1].last
@@ -144,10 +143,10 @@ def test_true_local_steps_that_break_a_rule_end_the_job_and_nobody_is_dropped(st
 
 def test_true_local_steps_with_a_broken_rule_and_a_wrong_key_are_dropped(start_job: StartJob) -> None:
     job = start_job(**LOCAL)
-    job.verifiers[0].stages[0].lie = IN_PADDING
-    wrong_key = {"audit_key": job.parties[0].account}
+    job.verifier.stages[0].lie = IN_PADDING
+    wrong_key = {"audit_key": job.party.account}
     job.train(replica=0, lies={0: IN_PADDING}, change=lambda message: message.model_copy(update=wrong_key))
-    job.verifiers[0].stages[0].lie = None
+    job.verifier.stages[0].lie = None
     job.train(replica=1)
 
     assert job.records[-1].faulty == (FIRST,)
@@ -190,7 +189,6 @@ def test_a_job_whose_qualifying_step_breaks_a_rule_ends_without_a_drop(post_job:
     job = post_job(**LOCAL)
     job.accept()
     job.qualify(job.claim(0, qualifies=False), IN_PADDING)
-    job.verifiers = [None]
     job.restart_verifier().stages[0].lie = IN_PADDING
     job.settle()
 
@@ -214,7 +212,7 @@ def test_a_report_of_nan_counts_as_no_update_if_another_replica_delivers(start_j
 @pytest.mark.parametrize("is_true", [False, True])
 def test_a_report_of_nan_is_tested_if_no_replica_delivers(start_job: StartJob, is_true: bool) -> None:
     job, nan = start_job(**LOCAL), ("gradient", overflow)
-    job.verifiers[0].stages[0].lie = nan if is_true else None
+    job.verifier.stages[0].lie = nan if is_true else None
     job.train_round(lies={FIRST: nan, SECOND: nan})
 
     assert job.records[-1].last == is_true

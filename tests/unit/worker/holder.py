@@ -41,7 +41,7 @@ class Holder:
     """Further arguments are those of `PayTracker`.
 
     Attributes:
-        verifier_state: The status that the first verifier renews in each `update`, or None if it is away.
+        verifier_state: The status that the verifier renews in each `update`, or None if it is away.
     """
 
     def __init__(self, job: ScriptedJob, **pay: Any) -> None:
@@ -78,7 +78,7 @@ class Holder:
         """Let time pass, and return whether the lease manager sees anything left to do."""
         self.job.clock.advance(seconds)
         if self.verifier_state is not None:
-            send_status(self.job.parties[0], JOB, "verifier", self.verifier_state)
+            send_status(self.job.party, JOB, "verifier", self.verifier_state)
         self.presence.renew()
         self.session.sync()
         return self.lease_manager.update(self.session.snapshot, self.job.spec, self.pay, has_delivered=has_delivered)

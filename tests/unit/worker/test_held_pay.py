@@ -8,14 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.protocol.held_pay import OVERDUE_RECORDS, OVERDUE_SECONDS
-from sentinel_market.protocol.market import Settlement, Work
-from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.held_pay import MAX_HELD_SECONDS, MAX_SOLO_HELD_SECONDS, OVERDUE_SECONDS
+from sentinel_market.protocol.market import Work
+from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.amounts import brief_amount
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, PRICE, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_service import make_worker, offer, read_reason
+from worker.held_pay import HeldPayLog
 from worker.job_selection import Standstill
 from worker.service import _run_maintenance
 
@@ -23,18 +24,16 @@ pytestmark = pytest.mark.usefixtures("toy_model")
 
 
 def record_steps(job: ScriptedJob, steps: int, *, last: bool = False) -> None:
-    """Record steps of the first worker without the verifier. Ten steps close its sample."""
+    """Record steps of the first worker without the verifier."""
     state = job.chain.get_job()
     work = (Work(slot=0, lease=1, steps=steps, newest_update=JOB),)
-    cursors = (state.recorded_steps + steps, 0)
+    cursors = (state.recorded_steps + steps, 0)[: job.terms.replicas]
     job.chain.append(replace(job.records[-1], parent=state.newest_record, work=work, cursors=cursors, last=last))
 
 
-def release_sample(job: ScriptedJob, number: int) -> None:
-    sample = job.chain.list_samples(job.chain.get_job(), number)[0]
-    settlement = Settlement(job=JOB, sample=number, worker=sample.worker, steps=sample.steps, outcome=Outcome.PASSED)
-    digest = job.chain.domain.settlement_digest(settlement)
-    job.chain.settle(settlement, [job.parties[0].key.sign(bytes.fromhex(digest))])
+def release(job: ScriptedJob, steps: int) -> None:
+    number, worker = job.chain.get_job().payroll.highest_settlement + 1, job.workers[FIRST].account
+    job.chain.settle(JOB, [Settlement(number=number, worker=worker, steps=steps, outcome=Outcome.PASSED)])
 
 
 def would_claim(job: ScriptedJob) -> bool:
@@ -70,18 +69,45 @@ def test_leaving_a_swarm_frees_no_stake_for_another_job(start_job: StartJob, rep
     assert search.find_candidates.call_args.kwargs["freed_stake"] == worker.reservable_stake() == freed_stake
 
 
-def test_a_worker_stays_out_of_a_job_until_its_verifiers_settle(start_job: StartJob) -> None:
-    holder = Holder(job := start_job(replicas=2))
-    for steps in [10, 10] + [1] * OVERDUE_RECORDS:
+@pytest.mark.parametrize(("replicas", "limit"), [(1, MAX_SOLO_HELD_SECONDS), (2, MAX_HELD_SECONDS)])
+def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(start_job: StartJob, replicas: int, limit: int) -> None:
+    holder = Holder(job := start_job(replicas=replicas))
+    record_steps(job, 1)
+    for seconds in (limit, holder.participant.maintenance_seconds):
         assert holder.holds_slot
-        record_steps(job, steps)
-        holder.update(holder.participant.maintenance_seconds)
+        record_steps(job, 1)
+        holder.update(seconds)
     assert not holder.holds_slot
     assert not would_claim(job)
-    assert "2 samples" in read_reason(job, holder.participant)
+    assert "settled none" in read_reason(job, holder.participant)
 
-    release_sample(job, 2)
+    release(job, 3)
     assert would_claim(job)
+
+
+def test_a_single_replicas_held_pay_is_logged_only_when_it_is_late(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start_job()
+    pay_log = HeldPayLog(job.workers[FIRST])
+    caplog.set_level(logging.INFO, "worker.held_pay")
+
+    def read_log() -> str:
+        caplog.clear()
+        pay_log.update(job.chain.get_job())
+        return caplog.text
+
+    record_steps(job, 3)
+    assert read_log() == ""
+    release(job, 3)
+    assert read_log() == ""
+
+    record_steps(job, 2)
+    job.clock.advance(MAX_SOLO_HELD_SECONDS + 1)
+    assert "is late" in read_log()
+    release(job, 2)
+    assert f"{brief_amount(5 * PRICE)} released" in read_log()
+    assert read_log() == ""
 
 
 def test_pay_that_is_released_after_the_job_is_logged_and_withdrawn(
@@ -107,7 +133,7 @@ def test_pay_that_is_released_after_the_job_is_logged_and_withdrawn(
     assert "The verifier is away." in read_log()
 
     wallet = job.chain.books.wallets[participant.account]
-    release_sample(job, 1)
+    release(job, 3)
     assert f"{brief_amount(3 * PRICE)} released" in read_log()
     assert job.chain.books.wallets[participant.account] == wallet + 3 * PRICE
     assert read_log() == ""

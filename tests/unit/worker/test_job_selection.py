@@ -18,7 +18,7 @@ from sentinel_market.utils.errors import ConfigError
 from testbed.models import make_job_spec
 from testbed.small_job import make_listing
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
-from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status
+from tests.unit.worker.support import VERIFIER, accepted_job, verifier_status
 from worker.job_selection import (
     Opening,
     Standstill,
@@ -61,7 +61,7 @@ def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(
     lora: ModelSection, is_default: bool, min_pay: int
 ) -> None:
     spec = make_job_spec(lora)
-    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12, has_default_price=is_default)
+    policy = JobPolicy(machine=make_listing(VERIFIER).machine, hourly_price=10**12, has_default_price=is_default)
 
     def check(price: int) -> int:
         job = accepted_job()
@@ -77,7 +77,7 @@ def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(
 def test_a_swarm_whose_round_outlasts_the_grace_period_is_refused(lora: ModelSection) -> None:
     spec, job = make_job_spec(lora, replicas=2), accepted_job(replicas=2)
     spec = replace(spec, rounds=replace(spec.rounds, record_seconds=1000))
-    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine)
+    policy = JobPolicy(machine=make_listing(VERIFIER).machine)
     require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
     with pytest.raises(ConfigError, match="grace period"):
         require_worthwhile(job, spec, policy, account="", grace_period=1000, max_deposit=job.terms.deposit)
@@ -111,11 +111,11 @@ def test_only_spare_and_queued_workers_stand_still() -> None:
 
 
 def test_a_queued_worker_leaves_only_for_work_that_another_verifier_can_start() -> None:
-    own = Standstill(number=1, missing=0, waiting=2, full_verifiers=frozenset(VERIFIERS[:1]))
+    own = Standstill(number=1, missing=0, waiting=2, full_verifier=VERIFIER)
     job = accepted_job(number=2)
     assert switches(own, best_opening(job))
     assert not switches(own, best_opening(accepted_job(stages=2, number=2)))
-    assert not switches(own, describe_opening(job, 0, (), hourly_pay=0, full_verifiers=own.full_verifiers))
+    assert not switches(own, describe_opening(job, 0, (), hourly_pay=0, full_verifier=own.full_verifier))
 
 
 def test_a_worker_moves_when_the_other_one_does_not() -> None:

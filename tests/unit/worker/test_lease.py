@@ -96,7 +96,7 @@ def test_nothing_is_left_to_do_in_a_slot_that_has_ended(start_job: StartJob, end
     elif end == "abandoned":
         holder.abandoning.set()
     else:
-        holder.lease_manager.lease = replace(holder.lease_manager.lease, key=job.parties[0].key.address)
+        holder.lease_manager.lease = replace(holder.lease_manager.lease, key=job.party.key.address)
 
     assert not holder.update()
 
@@ -128,7 +128,7 @@ def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob) -> None:
     assert not holder.holds_slot
 
 
-def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job: StartJob) -> None:
+def test_a_worker_leaves_and_owes_nothing_when_the_verifier_stays_away(start_job: StartJob) -> None:
     holder = Holder(start_job(rounds=replace(ROUNDS, seconds=300)))
     patience = 2 * 300 + (CONTACT_PERIODS_TO_LEAVE - 1) * CONTACT_SECONDS
     for returns in (True, False):
@@ -142,7 +142,7 @@ def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job
     assert isinstance(holder.lease_manager.reason, JobIdleError)
 
 
-def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_job: StartJob) -> None:
+def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifier_returns(start_job: StartJob) -> None:
     job = start_job(rounds=replace(ROUNDS, seconds=1))
     job.chain.deployment.min_hold_period = 10 * CONTACT_SECONDS
     holder = Holder(job)
@@ -155,7 +155,7 @@ def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_
     assert holder.lease_manager.reason is None
 
 
-def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers_nor_the_pay(
+def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifier_nor_the_pay(
     start_job: StartJob,
 ) -> None:
     holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)

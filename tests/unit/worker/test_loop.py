@@ -132,7 +132,7 @@ def test_a_job_that_really_diverges_ends_with_its_finite_steps(start_job: StartJ
     job = start_job(steps=200, learning_rate=10.0, weight_decay=10.0, rounds=replace(ROUNDS, steps=20))
     Holder(job).train(job.settle)
 
-    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
+    assert job.last_round.failure == Reason(cause=Cause.DIVERGED)
     assert job.dropped == set()
     assert 0 < job.paid_steps() == len(job.messages(UpdateMessage)) < 200
     assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint
@@ -142,7 +142,7 @@ def test_a_malformed_tensor_counts_as_one_that_never_arrives(
     start_job: StartJob, caplog: pytest.LogCaptureFixture
 ) -> None:
     job = start_job(stages=2)
-    junk = job.parties[0].coordinator.put_blob(JOB, b"junk")
+    junk = job.party.coordinator.put_blob(JOB, b"junk")
 
     def change(message: Any) -> Any:
         is_backward = isinstance(message, TensorMessage) and message.worker != FIRST

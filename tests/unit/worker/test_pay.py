@@ -188,7 +188,7 @@ def test_the_hourly_pay_counts_every_wait_and_no_unpaid_step(
 
     assert f"{show_amount(2 * PRICE)} earned and {show_amount(PRICE)} pending" in caplog.text
     assert f"{show_amount(30 * PRICE)} an hour (expected: {show_amount(360 * PRICE)})" in caplog.text
-    assert "3 steps went unpaid, because the verifiers' record" in caplog.text
+    assert "3 steps went unpaid, because the verifier's record" in caplog.text
     assert caplog.text.count("unpaid") == 1
 
 

@@ -17,7 +17,7 @@ from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work
-from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.protocol.messages import Finding, RoundMessage
 from sentinel_market.utils.errors import (
     ChainUnavailableError,
     ConfigError,
@@ -61,7 +61,7 @@ def offer(job: ScriptedJob, **terms: Any) -> None:
     job.chain.terms = replace(job.chain.terms, **{"deposit": 1} | terms)
     if not job.records:
         job.accept()
-    send_status(job.parties[0], JOB, "verifier", "accepted")
+    send_status(job.party, JOB, "verifier", "accepted")
 
 
 def read_reason(job: ScriptedJob, participant: Participant) -> str | None:
@@ -92,7 +92,7 @@ def test_a_worker_tells_the_submitter_why_it_skips_a_job(
     assert reason in read_reason(job, participant) if reason else read_reason(job, participant) is None
 
 
-def test_a_worker_takes_only_an_accepted_open_job_whose_verifiers_are_in_contact(post_job: StartJob) -> None:
+def test_a_worker_takes_only_an_accepted_open_job_whose_verifier_is_in_contact(post_job: StartJob) -> None:
     job = post_job()
     participant = job.add_participant()
     worker = make_worker(participant, max_stake=job.chain.terms.stake)
@@ -104,7 +104,7 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifiers_are_in_contact
     assert candidate.opening.hourly_pay == hourly_price(PRICE, worker_seconds(job.spec, CPU))
     job.clock.advance(1)
     assert not worker._search.find_candidates([JOB])
-    assert "verifiers" in read_reason(job, participant)
+    assert "verifier is out of contact" in read_reason(job, participant)
 
     job.clock.advance(CONTACT_SECONDS)
     offer(job)
@@ -133,7 +133,7 @@ def test_a_worker_never_returns_after_a_refused_step(
     job.train(honest_steps)
     job.train(lies=SMALL_LIE)
 
-    with pytest.raises(ConfigError, match=f"step {honest_steps + 1} was refused"):
+    with pytest.raises(ConfigError, match=f"dropped, because its step {honest_steps + 1} failed the audit"):
         make_worker(job.workers[FIRST])._history.explain_end(
             job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor."
         )
@@ -179,10 +179,9 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     participant, lease = job.workers[FIRST], FIRST
     worker = make_worker(participant)
     worker._history.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
-    fields = {"replica": 0, "cursor": 0, "trigger": Trigger.RULE, "details": "", "reason": "", "evidence": None}
-    job.post(
-        job.add_participant(), FindingMessage(job=JOB, accused=FIRST, run=JOB, **fields)
-    )  # A stranger's counts for nothing.
+    finding = Finding(accused=FIRST, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason="")
+    forged = RoundMessage(job=JOB, record=replace(job.records[0], cursors=(99,)), findings=(finding,))
+    job.post(job.add_participant(), forged)  # A stranger's finding counts for nothing.
 
     def drop_and_explain(steps: int) -> None:
         nonlocal lease

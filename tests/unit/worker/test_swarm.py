@@ -185,7 +185,7 @@ def test_a_worker_catches_up_although_the_coordinator_has_lost_the_merged_update
 
 
 @pytest.mark.slow
-def test_a_worker_stays_while_a_vote_waits_for_an_audit_of_each_replica(start_job: StartJob) -> None:
+def test_a_worker_stays_while_a_record_waits_for_an_audit_of_each_replica(start_job: StartJob) -> None:
     job = start_job(replicas=4, local_steps=2, rounds=replace(ROUNDS, audit_seconds=3000))
     job.train_round()
     holder = Holder(job)

@@ -1,7 +1,7 @@
 """The JSON for an accusation on the public web page, with sentences on the audit, the ruling and the slash.
 
-A verifier that refuses a step publishes a finding. If it also reports the step, that is a case, on which other
-verifiers rule. `page/reader.py` calls `build_case_view`.
+When a job's verifier refuses a step, it publishes a finding. If it also reports the step, that is a case, on which
+judges rule. `page/reader.py` calls `build_case_view`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.history import Event
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.protocol.messages import EmaHistory, FindingMessage
+from sentinel_market.protocol.messages import EmaHistory, Finding
 from sentinel_market.protocol.rounds import number_step
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
@@ -23,10 +23,10 @@ EmaPoint = tuple[int, float, float | None, float | None]
 """A step, the value of a metric, and its lower and upper threshold."""
 
 _HEADLINES: Final = {
-    "not reported": "A verifier refused a worker's result for {step} of job {job}, and has not reported it.",
+    "not reported": "The verifier refused a worker's result for {step} of job {job}, and has not reported it.",
     "open": "A worker was reported for {step} of job {job}, and the case is still open.",
-    "refused": "A worker was reported for {step} of job {job}, but another verifier refused the report.",
-    "undecided": "A worker was reported for {step} of job {job}, but another verifier's replay was inconclusive.",
+    "refused": "A worker was reported for {step} of job {job}, but a judge refused the report.",
+    "undecided": "A worker was reported for {step} of job {job}, but a judge's replay was inconclusive.",
     "slashed": "A worker signed a false result for {step} of job {job}, so it was slashed and banned.",
 }
 
@@ -46,7 +46,7 @@ class Accusation:
     accused: LeaseId
     worker: str
     reporter: str
-    finding: FindingMessage | None
+    finding: Finding | None
     case: Case | None
 
     @property
@@ -80,7 +80,7 @@ class EmaView:
 
 @dataclass(frozen=True, kw_only=True)
 class CaseView:
-    """The page of a case or a finding. Its sentences quote the verifiers' own words in parentheses.
+    """The page of a case or a finding. Its sentences quote the verifier's and the judges' words in parentheses.
 
     Attributes:
         job: The job's number.
@@ -105,12 +105,6 @@ class CaseView:
     ruling: list[str]
     rewards: list[str]
     names: dict[str, str]
-
-
-def case_matches_finding(case: Case, finding: FindingMessage, verifier: str) -> bool:
-    """Return whether a verifier has opened this case with the evidence of this finding."""
-    report = case.report
-    return (report.accused, report.reporter, report.evidence) == (finding.accused, verifier, finding.evidence)
 
 
 def build_case_view(

@@ -17,14 +17,14 @@ from sentinel_market.coordinator.page.views.rounds import (
     list_audits,
     list_distances,
     list_swarm_rounds,
-    match_votes,
+    match_messages,
     measure_throughput,
 )
 from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
-from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.verdict import Verdict
@@ -39,7 +39,8 @@ class JobSummary:
     """A job in a list. `name` and `model` are empty without the job file. `spent` includes all fees.
 
     `state` is "unaccepted", "waiting", "training", "stalled", "closing" or "settling". In the end it is "finished"
-    for a success, "ended" before the last step, "damaged", or "failed" if too little pay was released.
+    for a success, "tainted" with a false update in the model, "ended" before the last step, "damaged", or "failed" if
+    too little pay was released.
     """
 
     number: int
@@ -105,9 +106,10 @@ class JobDetailView:
     Attributes:
         submitter: The account that has paid. In an open run, that is the contract of the pool.
         pool: The number and the organizer of that pool.
-        threshold: The number of verifiers that must sign a round record.
         waits_for: The reason for a wait, a stall or an early end, or "".
-        best_steps: The steps of the best checkpoint. It is None if that checkpoint may have damaged weights.
+        doubts: Sentences on the model's false updates and on the steps that were left out of it.
+        left_out_steps: The recorded steps that the loss check has left out. `sentinel job show` reads them.
+        best_steps: The steps of the best checkpoint. In a distrusted model, it must precede all failed pay periods.
         pay: The workers' held, released, frozen, burnt and returned pay.
         late_pay: Why the oldest held pay is late, or "".
         unruled_reports: The number of reports without a ruling.
@@ -124,8 +126,8 @@ class JobDetailView:
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
         audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
-        tallies: Each verifier's owed and proven audits. Like `audits`, it is empty from a week after the job's end.
-        replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tallies`.
+        tally: The verifier's owed and proven audits. Like `audits`, it is gone from a week after the job's end.
+        replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tally`.
         swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The display names from the machines' listings, by account.
@@ -134,10 +136,11 @@ class JobDetailView:
     summary: JobSummary
     submitter: str
     pool: tuple[int, str] | None
-    verifiers: tuple[str, ...]
-    threshold: int
+    verifier: str
     waits_for: str
     verdict: Verdict
+    doubts: list[str]
+    left_out_steps: int
     best_steps: int | None
     pay: dict[str, PayView]
     late_pay: str
@@ -160,7 +163,7 @@ class JobDetailView:
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
     audits: list[tuple[int, bool]]
-    tallies: Sequence[AuditTally]
+    tally: AuditTally | None
     replayed_steps: int | None
     swarm_rounds: list[SwarmRoundView]
     distances: list[DistanceView]
@@ -185,6 +188,8 @@ class FeedProgress:
     record: RoundRecord | None
     wait: Wait
     verdict: Verdict
+    doubts: list[str]
+    left_out_steps: int
     best_steps: int | None
     late_pay: str
     cursors: Mapping[str, int]
@@ -194,15 +199,15 @@ class FeedProgress:
     accusations: Sequence[Accusation]
     rounds: Sequence[Round]
     audits: JobAudits | None
-    votes: Sequence[VoteMessage]
+    messages: Sequence[RoundMessage]
     events: Sequence[Event]
     names: dict[str, str]
 
 
 def explain_end(job: Job, statuses: Sequence[Status]) -> str:
     """Return the reason for a job's early end, or "" after a normal one."""
-    if job.lacks_verifiers and job.recorded_steps < job.terms.steps:
-        return "The job has ended, because too few of its verifiers are still admitted."
+    if job.lacks_verifier and job.recorded_steps < job.terms.steps:
+        return "The job has ended, because the network's owner has removed its verifier."
     if job.is_accepted:
         return ""
     refusals = [f"Refused: {status.reason.rstrip('.')}." for status in statuses if status.state == "refused"]
@@ -228,14 +233,14 @@ def build_job_view(
 ) -> JobDetailView:
     """Return the view of a job. `pool` is the pool that has paid for the job, if any."""
     summary = summarize_job(job, spec, progress.wait, verdict=progress.verdict, fee_bps=fee_bps)
-    voted = match_votes(progress.rounds, progress.votes)
+    explained = match_messages(progress.rounds, progress.messages)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
     audits = []
     swarm_rounds = []
     if spec is not None and spec.is_swarm:
-        swarm_rounds = list_swarm_rounds(spec, voted, progress.accusations, progress.audits)
+        swarm_rounds = list_swarm_rounds(spec, explained, progress.accusations, progress.audits)
     elif progress.audits:
-        audits = list_audits(job.id, voted, progress.audits.ledger)
+        audits = list_audits(job.id, explained, progress.audits.ledger)
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
         newest = progress.rounds[-1]
@@ -251,10 +256,11 @@ def build_job_view(
         summary=summary,
         submitter=job.submitter,
         pool=(pool.number, pool.organizer) if pool else None,
-        verifiers=job.terms.verifiers,
-        threshold=job.terms.threshold,
+        verifier=job.terms.verifier,
         waits_for=progress.wait.text or "",
         verdict=progress.verdict,
+        doubts=progress.doubts,
+        left_out_steps=progress.left_out_steps,
         best_steps=progress.best_steps,
         pay=pay,
         late_pay=progress.late_pay,
@@ -277,11 +283,11 @@ def build_job_view(
         tokens_per_second=tokens_per_second,
         throughput=throughput,
         audits=audits,
-        tallies=progress.audits.tallies if progress.audits else (),
+        tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
         swarm_rounds=swarm_rounds,
-        distances=list_distances(voted, progress.accusations, job.terms.replicas),
-        events=describe_events(progress.events, voted),
+        distances=list_distances(explained, progress.accusations, job.terms.replicas),
+        events=describe_events(progress.events, explained),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,
         findings=[_summarize_accusation(accusation, spec) for accusation in progress.accusations],
@@ -297,6 +303,8 @@ def _get_state(job: Job, wait: Wait, verdict: Verdict) -> str:
         return "failed"
     if verdict.state == "success":
         return "finished"
+    if verdict.state == "tainted":
+        return "tainted"
     if job.has_ended:
         return "ended"
     if job.is_closed:
@@ -319,7 +327,7 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     """Return a job's recipe, as pairs of a title and a value."""
     model = spec.model
     training = spec.training
-    sampling = "A sample of each worker's held steps" if spec.round_kind.holds_pay else "Drawn at random in each stage"
+    sampling = "One update in each pay period" if spec.round_kind.has_pay_periods else "Drawn at random in each stage"
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "All weights"),
         ("Task", "Fine-tuning" if model.is_pretrained else "Pretraining"),

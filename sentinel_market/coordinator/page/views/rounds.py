@@ -1,6 +1,6 @@
 """Derive a job's throughput, audits, merges, EMA distances and event log from its newest rounds.
 
-Audits come from signed proofs, and distances from the verifiers' votes. Only a vote whose record is on chain counts.
+Audits come from signed proofs, and distances from the rounds' messages. Only a message whose record is on chain counts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import MAX_EMA_POINTS, VoteMessage, collect_drops
+from sentinel_market.protocol.messages import MAX_EMA_POINTS, RoundMessage, collect_drops
 from sentinel_market.protocol.rounds import choose_replicas, make_run_id
 from sentinel_market.verification.events import describe_event
 from sentinel_market.verification.ledger import AuditLedger
@@ -29,12 +29,12 @@ _THROUGHPUT_ROUNDS: Final = 5
 Outcome = Literal["merged", "audited", "flagged", "left_out", "late", "voided", "rejected", "slashed"]
 """The fate of a worker's update in a swarm's round. The first four are recorded.
 
-- audited: A verifier has proven that it has replayed the update.
+- audited: The verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
 - left_out: The merge did without it, because it raised the loss.
 - late: Some stage of its replica had not delivered when the round ended.
 - voided: Another stage of its replica was rejected.
-- rejected, slashed: The record drops its worker as faulty, or a verifier has refused it, before or after the record.
+- rejected, slashed: The record drops its worker as faulty, or the update has failed its replay after the record.
 """
 
 
@@ -54,12 +54,12 @@ class SwarmRoundView:
 
 
 @dataclass(frozen=True, kw_only=True)
-class VotedRound:
-    """A recorded round: the records before and after it, and the votes for the record after it."""
+class ExplainedRound:
+    """A recorded round: the records before and after it, and the verifier's message about it, if that is known."""
 
     before: Round
     after: Round
-    votes: Sequence[VoteMessage]
+    message: RoundMessage | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,50 +80,49 @@ class EventView:
     case_id: str | None
 
 
-def match_votes(rounds: Sequence[Round], votes: Iterable[VoteMessage]) -> list[VotedRound]:
-    """Return the rounds with their votes, oldest first like `rounds`. The first round only marks the start."""
-    by_record: defaultdict[tuple[str, tuple[int, ...]], list[VoteMessage]] = defaultdict(list)
-    for vote in votes:
-        by_record[vote.record.parent, vote.record.cursors].append(vote)
+def match_messages(rounds: Sequence[Round], messages: Iterable[RoundMessage]) -> list[ExplainedRound]:
+    """Return the rounds with their messages, oldest first like `rounds`. The first round only marks the start."""
+    by_record = {message.record.digest(): message for message in messages}
     return [
-        VotedRound(before=before, after=after, votes=by_record[before.digest, after.cursors])
+        ExplainedRound(before=before, after=after, message=by_record.get(after.digest))
         for before, after in pairwise(rounds)
     ]
 
 
-def list_audits(job_id: str, rounds: Sequence[VotedRound], ledger: AuditLedger) -> list[tuple[int, bool]]:
+def list_audits(job_id: str, rounds: Sequence[ExplainedRound], ledger: AuditLedger) -> list[tuple[int, bool]]:
     """Return a single replica's newest paid steps, each as its number from 1, and whether every stage has a proof."""
     audits = []
-    for voted in rounds:
-        workers = [work.worker for work in voted.after.work]
+    for explained in rounds:
+        workers = [work.worker for work in explained.after.work]
         run = make_run_id(job_id, "", workers)
-        first = max(voted.before.steps, rounds[-1].after.steps - _MAX_AUDIT_STEPS)
-        for cursor in range(first, voted.after.steps):
+        first = max(explained.before.steps, rounds[-1].after.steps - _MAX_AUDIT_STEPS)
+        for cursor in range(first, explained.after.steps):
             is_proven = all(ledger.is_proven((worker, run), cursor) for worker in workers)
             audits.append((cursor + 1, is_proven))
     return audits
 
 
 def list_swarm_rounds(
-    spec: JobSpec, rounds: Sequence[VotedRound], accusations: Sequence[Accusation], audits: JobAudits | None
+    spec: JobSpec, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], audits: JobAudits | None
 ) -> list[SwarmRoundView]:
     """Return the newest rounds in which a replica had work, oldest first."""
-    views = (_build_swarm_round(spec, voted, accusations, audits) for voted in rounds[-_MAX_SWARM_ROUNDS:])
+    views = (_build_swarm_round(spec, explained, accusations, audits) for explained in rounds[-_MAX_SWARM_ROUNDS:])
     return [view for view in views if view.outcomes]
 
 
 def _build_swarm_round(
-    spec: JobSpec, voted: VotedRound, accusations: Sequence[Accusation], audits: JobAudits | None
+    spec: JobSpec, explained: ExplainedRound, accusations: Sequence[Accusation], audits: JobAudits | None
 ) -> SwarmRoundView:
-    before = voted.before
-    after = voted.after
+    before = explained.before
+    after = explained.after
+    message = explained.message
     num_stages = spec.parallelism.stages
     view = SwarmRoundView(steps=after.steps, outcomes={}, recorded_steps={})
     if not len(before.cursors) == len(after.cursors) == spec.parallelism.replicas:
         return view
     slashed = {accusation.accused for accusation in accusations if accusation.status == "slashed"}
     findings = [accusation.finding for accusation in accusations if accusation.finding]
-    refused_later = {(finding.accused, finding.replica, finding.cursor) for finding in findings if finding.recorded}
+    refused = {(finding.accused, finding.replica, finding.cursor) for finding in findings}
     updates = {work.worker: work.newest_update for work in after.work}
 
     for replica in choose_replicas(spec, before.roster, before.cursors):
@@ -132,13 +131,13 @@ def _build_swarm_round(
         recorded_steps = after.cursors[replica] - cursor
         for member in members:
             outcome: Outcome = "merged"
-            if member in after.faulty or (member, replica, cursor) in refused_later:
+            if member in after.faulty or (recorded_steps and (member, replica, cursor) in refused):
                 outcome = "slashed" if member in slashed else "rejected"
             elif not recorded_steps:
                 outcome = "late" if set(members).isdisjoint(after.faulty) else "voided"
-            elif any(replica in vote.left_out for vote in voted.votes):
+            elif message and replica in message.left_out:
                 outcome = "left_out"
-            elif any(replica in vote.flagged for vote in voted.votes):
+            elif message and replica in message.flagged:
                 outcome = "flagged"
             elif audits and audits.ledger.is_proven((member, updates.get(member, "")), 0):
                 outcome = "audited"
@@ -148,15 +147,15 @@ def _build_swarm_round(
 
 
 def list_distances(
-    rounds: Sequence[VotedRound], accusations: Sequence[Accusation], num_replicas: int
+    rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], num_replicas: int
 ) -> list[DistanceView]:
-    """Concatenate the EMA summaries of the rounds into a curve per tensor and metric. A round uses its first vote."""
+    """Concatenate the EMA summaries of the rounds into a curve per tensor and metric."""
     points: defaultdict[tuple[int, str, str], dict[int, EmaPoint]] = defaultdict(dict)
     views = {}
-    for voted in rounds:
-        if not voted.votes:
+    for explained in rounds:
+        if explained.message is None:
             continue
-        for history in voted.votes[0].ema:
+        for history in explained.message.ema:
             ema = build_ema_view(history, num_replicas)
             views[ema.key] = ema
             points[ema.key] |= {point[0]: point for point in ema.points}
@@ -190,9 +189,9 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
     return [(steps, round(tokens / seconds, 2)) for steps, tokens, seconds in spans], mean
 
 
-def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> list[EventView]:
-    """Return the event log, newest first like `events`. A drop has the verifier's reason while its vote is recent."""
-    reasons = collect_drops(voted.votes[0] for voted in rounds if voted.votes)
+def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound]) -> list[EventView]:
+    """Return the event log, newest first like `events`. A drop has the verifier's reason while its round is recent."""
+    reasons = collect_drops(explained.message for explained in rounds if explained.message)
     views = []
     for event in events:
         if event.kind == "round" and not event.amount:  # Other events show how this record has changed the roster.

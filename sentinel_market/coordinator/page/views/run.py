@@ -20,7 +20,7 @@ class PlanView:
     """What a pool was opened with. The organizer has written all of its text, and nobody has checked it.
 
     Attributes:
-        architecture: The family, the sizes and the number of parameters. Verifiers check them at the acceptance.
+        architecture: The family, the sizes and the number of parameters. The verifier checks them at the acceptance.
         model: The name of the pretrained base model, or "".
         step_tokens: The mean number of tokens in a step, without padding.
         validation_coverage: The sequences on which each validation loss is measured.
@@ -132,7 +132,7 @@ class TextView:
 
 @dataclass(frozen=True, kw_only=True)
 class GenerationView:
-    """What one verifier says that the checkpoint after `steps` steps of the job with the number `job` writes."""
+    """What the verifier says that the checkpoint after `steps` steps of the job with the number `job` writes."""
 
     job: int
     steps: int
@@ -147,7 +147,6 @@ class RunDetailView:
     Attributes:
         missing: What the pool lacks of its target, rounded up.
         terms: Pairs of a title and a value.
-        threshold: The number of verifiers that must sign a round record.
         prices: It is empty if no verifier is online, or if the pool has a `problem`.
         fee_bps: The coordinator's fee, in basis points of the pay.
         needs: What a volunteer needs and earns, as pairs of a title and a value. It is empty with a `problem`.
@@ -169,8 +168,7 @@ class RunDetailView:
     missing: str
     min_pledge: str
     terms: list[tuple[str, str]]
-    verifiers: tuple[str, ...]
-    threshold: int
+    verifier: str
     prices: list[PriceView]
     fee_bps: int
     needs: list[tuple[str, str]]

@@ -24,7 +24,6 @@ from sentinel_market.engine.stages import copier
 from sentinel_market.engine.stages.checks import require_full_training
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.offloading import OffloadedStage
-from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import StepCallback, compute_update, evaluate, run_passes
@@ -261,24 +260,6 @@ def test_a_loss_that_overflows_steps_nothing() -> None:
     assert torch.equal(*found)
 
 
-@pytest.mark.parametrize("method", ["full", "lora"])
-@pytest.mark.parametrize("streams", [False, True])
-def test_the_gradient_of_a_layer_is_its_slice_of_the_whole(lora: ModelSection, method: str, streams: bool) -> None:
-    model = lora if method == "lora" else make_model()
-    stage = resident = StageModel(model, checkpoint_activations=True)
-    weights = make_weights(resident)
-    run_passes(resident, weights, rows(), config=CONFIG)
-    expected = resident.accumulated_gradient()
-    if streams:
-        stage = (StreamedStage if method == "lora" else OffloadedStage)(model, group_size=2)
-
-    stage.load_weights(weights)
-    for layer in (1, 3, 1):
-        gradient = stage.compute_layer_gradient(rows(), layer, CONFIG)
-        assert gradient.any()
-        torch.testing.assert_close(gradient, expected[stage.layer_slice(layer)])
-
-
 def test_a_child_process_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     stream_as_verifier(monkeypatch)
     resident = StageModel(make_model())
@@ -288,9 +269,5 @@ def test_a_child_process_streams(monkeypatch: pytest.MonkeyPatch) -> None:
         [stage] = process.stages
         assert process.memory_plan.group
         assert train(stage, weights) == train(resident, weights)
-        for model in (stage, resident):
-            model.load_weights(weights)
-        found, expected = (model.compute_layer_gradient(rows(), 2, CONFIG) for model in (stage, resident))
-        torch.testing.assert_close(found, expected)
         num_rows = measure_gradient_rows([resident], [weights], chats().train, config=CONFIG)
         assert measure_gradient_rows([stage], [weights], chats().train, config=CONFIG) == num_rows > 0

@@ -143,7 +143,8 @@ def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bo
         layers = {layout.layer for layout in model.specs}
         assert len(layers) == full.num_layers + 2
         for layer in layers:  # Each layer, the embedding and the head is clipped on its own.
-            norm = gradient[model.layer_slice(layer)].norm()
+            specs = [layout for layout in model.specs if layout.layer == layer]
+            norm = torch.cat([layout.view(gradient).flatten() for layout in specs]).norm()
             for parameter, layout in zip(model.trained_parameters, model.specs, strict=True):
                 if layout.layer == layer:
                     parameter.grad *= min(1, config.max_grad_norm / len(layers) ** 0.5 / norm)

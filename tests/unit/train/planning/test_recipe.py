@@ -213,11 +213,18 @@ def test_a_linear_decay_to_zero_is_that_of_transformers(steps: int, warmup: int)
     ("optimizer", "replicas", "later_replicas"), [("muon", 1, 1), ("muon", 2, 2), ("muon", 2, 1), ("adamw", 1, 1)]
 )
 def test_continuing_at_a_tiny_rate_leaves_the_model_as_it_is(
-    optimizer: str, replicas: int, later_replicas: int
+    optimizer: str, replicas: int, later_replicas: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("sentinel_market.engine.steps.merge.plan_noise", lambda *_, **__: None)
     first = train(plan_first(steps=8, optimizer=optimizer, replicas=replicas, local_steps=2), "first")
     second = train(plan_from("first", steps=8, learning_rate=1e-9, replicas=later_replicas), "second")
     assert (second.weights - first.weights).abs().max() < 1e-6
+
+
+def test_a_continued_run_from_scratch_still_gets_noise() -> None:
+    first = train(plan_first(steps=2, local_steps=2), "first")
+    second = train(plan_from("first", steps=2, learning_rate=1e-9), "second")
+    assert 1e-5 < (second.weights - first.weights).abs().max() < 1e-3
 
 
 def test_only_a_new_rate_clears_the_outer_momentum() -> None:

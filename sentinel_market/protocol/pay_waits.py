@@ -1,0 +1,86 @@
+"""Estimates how many pay periods a swarm replays, and how long its pay is held. `verification.periods` has the rules.
+
+All functions need only the job file, and no torch. They assume that the workers keep their slots and the planned pace.
+The accounts of a replica then keep the same update, so one replay closes a period of each. Times are in seconds.
+
+`num_staffed` counts the replicas that work, and `num_devices` the devices on which the verifier replays.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
+
+SLOTS_PER_DEVICE: Final = 8
+"""The quote advises that a verifier has one device for this many slots."""
+
+
+def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
+    """Return the expected time from the start of a period's first update to the release of its pay, in a full swarm.
+
+    Later updates of the period wait less. The first periods of a job are due together, so the last of them can wait up
+    to twice as long. A single replica is paid right after each record, so its result is 0.
+    """
+    if not spec.round_kind.has_pay_periods:
+        return 0
+    num_rounds = count_rounds(spec, spec.parallelism.replicas)
+    until_due = _count_period_rounds(spec) * _round_seconds(spec)
+    # A period stays open until its replay begins, and the periods of all other replicas get their turn before it.
+    taking_turns = settling_seconds(spec, num_devices)
+    until_all_settled = num_rounds * _round_seconds(spec) + taking_turns
+    return math.ceil(min(max(until_due, taking_turns) + replay_seconds(spec), until_all_settled))
+
+
+def settling_seconds(spec: JobSpec, num_devices: int = 1) -> int:
+    """Return the expected time from a full swarm's end to its last settlement. It is 0 for a single replica."""
+    if not spec.round_kind.has_pay_periods:
+        return 0
+    return math.ceil(math.ceil(spec.parallelism.replicas / num_devices) * replay_seconds(spec))
+
+
+def replay_seconds(spec: JobSpec) -> float:
+    """Return the planned time to replay an update of the median worker. It includes all stages of a pipeline."""
+    usual_share = spec.usual_update_steps / spec.training.local_steps
+    # The job file rounds the time of an audit down to whole seconds.
+    return max(1.0, spec.parallelism.stages * usual_share * spec.rounds.audit_seconds)
+
+
+def count_rounds(spec: JobSpec, num_staffed: int) -> int:
+    """Return the rounds of a swarm in which this many replicas work at the median worker's pace."""
+    return math.ceil(spec.training.steps / (num_staffed * spec.usual_update_steps))
+
+
+def count_periods(spec: JobSpec, num_staffed: int) -> int:
+    """Return the pay periods of all a swarm's replicas, if the verifier replays each as soon as it is due."""
+    periods_per_replica = math.ceil(count_rounds(spec, num_staffed) / _count_period_rounds(spec))
+    return min(num_staffed, spec.training.steps) * periods_per_replica
+
+
+def count_replays(spec: JobSpec, num_staffed: int, num_devices: int) -> int:
+    """Return the replays of a swarm's pay periods. A verifier that cannot keep up has fewer and longer periods."""
+    job_seconds = count_rounds(spec, num_staffed) * _round_seconds(spec)
+    before_end = int(num_devices * job_seconds / replay_seconds(spec))
+    return min(count_periods(spec, num_staffed), before_end + num_staffed)
+
+
+def list_priced_staffings(spec: JobSpec) -> range:
+    """Return each number of working replicas for which the verifier's price must suffice."""
+    return range(spec.round_kind.priced_replicas(), spec.parallelism.replicas + 1)
+
+
+def _count_period_rounds(spec: JobSpec) -> int:
+    """Return how many records a pay period covers until it is due by its age or by its length."""
+    by_age = 1 + math.ceil(MAX_PERIOD_SECONDS / _round_seconds(spec))
+    if not spec.verification.num_audits:
+        return by_age
+    slot_steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
+    by_length = math.ceil(slot_steps / (spec.verification.num_audits * spec.usual_update_steps))
+    return min(by_age, by_length)
+
+
+def _round_seconds(spec: JobSpec) -> int:
+    rounds = spec.rounds
+    return rounds.seconds + rounds.record_seconds

@@ -1,0 +1,176 @@
+"""A swarm's pay periods: which update stands for an account's held steps, and which period is replayed next.
+
+A *pay period* is an account's recorded steps since its last period was closed. The period keeps one of its updates in
+secret, with a probability that is proportional to the update's steps. The replay of that update decides the pay for
+all steps of the period. So a cheat expects the pay for its true steps alone, whenever a period is closed.
+
+Only the job's verifier knows the periods. This module has their rules, without any I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from enum import Enum, auto
+from typing import Final
+
+from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.rounds import RoundPlan
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, OPEN_PERIODS_PER_SLOT
+from sentinel_market.utils.blobs import JsonModel
+from sentinel_market.verification.draw import replaces_kept
+
+_PERIOD_SECONDS_PER_FLAG_SECOND: Final = 3
+
+
+class RecordedUpdate(JsonModel):
+    """The update of one replica in a swarm's record, with all its stages.
+
+    Attributes:
+        round: The number of the record, counted from 1.
+        digest: The digest of the first stage's message, by which the verifier finds the inputs of the replay.
+        steps: The steps of each stage.
+        workers, accounts: The lease and the account of each stage.
+        is_merged: Whether the update has entered the model. Otherwise the loss check has left it out.
+    """
+
+    round: int
+    replica: int
+    digest: str
+    steps: int
+    workers: tuple[LeaseId, ...]
+    accounts: tuple[str, ...]
+    is_merged: bool = True
+
+    @property
+    def merged_round(self) -> int:
+        """The number of the record if it has merged the update, and otherwise 0."""
+        return self.round if self.is_merged else 0
+
+
+class PayPeriod(JsonModel):
+    """Some held steps of one account, and the update whose replay decides them.
+
+    `kept` is usually drawn. After a failed replay, all held steps of the blamed account become one closed period that
+    keeps the false update. A closed period without steps only carries an outcome to the chain.
+
+    Attributes:
+        opened_at: The block time at which the verifier has read the period's first record.
+        first_merged_round: As in `Settlement`.
+    """
+
+    account: str
+    steps: int
+    kept: RecordedUpdate
+    opened_at: int
+    first_merged_round: int
+
+
+def add_update(
+    periods: Mapping[str, PayPeriod], update: RecordedUpdate, *, secret: bytes, record: str, time: int
+) -> dict[str, PayPeriod]:
+    """Return the open period of each account after one more update. Add a record's updates one after the other.
+
+    Args:
+        periods: The open periods before the update, by account.
+        secret, record: As in `replaces_kept`.
+        time: The block time, in seconds.
+    """
+    result = dict(periods)
+    for account, num_stages in Counter(update.accounts).items():
+        steps = num_stages * update.steps
+        empty = PayPeriod(account=account, steps=0, kept=update, opened_at=time, first_merged_round=0)
+        period = periods.get(account, empty)
+        is_kept = replaces_kept(secret, record, update.replica, new_steps=steps, earlier_steps=period.steps)
+        result[account] = PayPeriod(
+            account=account,
+            steps=period.steps + steps,
+            kept=update if is_kept else period.kept,
+            opened_at=period.opened_at,
+            first_merged_round=period.first_merged_round or update.merged_round,
+        )
+    return result
+
+
+def list_due(periods: Collection[PayPeriod], job: Job, *, num_audits: int) -> list[PayPeriod]:
+    """Return the open periods that are due for their replays.
+
+    A period is due once it has one in `num_audits` of the steps that a slot does in the whole job, unless `num_audits`
+    is 0. It is also due after three days, when its account has no slot, and at the job's end.
+    """
+    slot_steps = math.ceil(job.terms.steps / job.terms.replicas)
+    holders = {lease.worker for lease in job.holders.values()}
+    due = []
+    for period in periods:
+        is_long = period.steps * num_audits >= slot_steps
+        is_old = job.time >= period.opened_at + MAX_PERIOD_SECONDS
+        if is_long or is_old or period.account not in holders or job.has_ended:
+            due.append(period)
+    return due
+
+
+def find_turned_away(periods: Mapping[str, PayPeriod], job: Job, plan: RoundPlan) -> set[LeaseId]:
+    """Return the new leases that must leave, because too many periods are open and their accounts have none.
+
+    Each open period keeps an update and its weights on the verifier's disk, so their number needs a bound.
+    """
+    if len(periods) < OPEN_PERIODS_PER_SLOT * len(job.slots):
+        return set()
+    new_leases = [lease for lease in job.holders.values() if not lease.earned and not plan.find_replica(lease.id)]
+    return {lease.id for lease in new_leases if lease.worker not in periods}
+
+
+class Queue(Enum):
+    """The three kinds of replay that share a verifier's time. In a tie, the earlier kind goes first.
+
+    Attributes:
+        FLAG: A suspicious update of the newest record.
+        LONGEST: The open period with the most steps. So no crowd of short periods can shield a cheat.
+        SHORTEST: The due period with the fewest steps. So such a crowd is settled fast, and keeps nobody out.
+    """
+
+    FLAG = auto()
+    LONGEST = auto()
+    SHORTEST = auto()
+
+
+def find_next_periods(periods: Collection[PayPeriod], due: Collection[PayPeriod]) -> dict[Queue, PayPeriod]:
+    """Return the next period of each of the two queues of periods. Both are empty while no period is due."""
+    if not due:
+        return {}
+    return {
+        Queue.LONGEST: max(periods, key=lambda period: period.steps),
+        Queue.SHORTEST: min(due, key=lambda period: period.steps),
+    }
+
+
+class TimeShares:
+    """Divides the time for replays. Flags get a quarter, and the two queues of periods share the rest equally."""
+
+    def __init__(self) -> None:
+        self._owed_to_periods = 0.0  # The seconds that periods get before the next flag.
+        self._owed_to_shortest = 0.0  # The seconds that the shortest periods get before the next longest period.
+
+    def choose(self, waiting: Collection[Queue]) -> Queue:
+        """Return the waiting queue whose turn it is. Neither flags nor periods save up time while they have no work.
+
+        Args:
+            waiting: The queues with work. Those from `find_next_periods` are always there together.
+        """
+        if Queue.LONGEST not in waiting:
+            self._owed_to_periods = 0.0
+            return Queue.FLAG
+        if Queue.FLAG not in waiting:
+            self._owed_to_periods = max(0.0, self._owed_to_periods)
+        elif self._owed_to_periods <= 0:
+            return Queue.FLAG
+        return Queue.SHORTEST if self._owed_to_shortest > 0 else Queue.LONGEST
+
+    def charge(self, queue: Queue, seconds: float) -> None:
+        """Count the seconds that a device has spent on a replay of this queue."""
+        if queue is Queue.FLAG:
+            self._owed_to_periods += _PERIOD_SECONDS_PER_FLAG_SECOND * seconds
+        else:
+            self._owed_to_periods -= seconds
+            self._owed_to_shortest += seconds if queue is Queue.LONGEST else -seconds

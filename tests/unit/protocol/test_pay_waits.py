@@ -1,0 +1,76 @@
+"""A swarm's pay periods, and what they cost in waits, fees, disk and time limits."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.pay_waits import count_periods, count_replays, pay_wait_seconds, settling_seconds
+from sentinel_market.protocol.rounds import audit_rate, max_record_seconds, max_stall_seconds
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
+from tests.unit.protocol.support import make_spec
+
+ROUND, REPLAY = 1000, 100
+
+
+def make_swarm(num_rounds: int, *, num_audits: int = 5, stages: int = 1, audit_seconds: int = REPLAY) -> JobSpec:
+    return replace(
+        make_spec(replicas=8, stages=stages, steps=8 * num_rounds),
+        rounds=RoundsSection(steps=1, seconds=ROUND, audit_seconds=audit_seconds),
+        verification=VerificationSection(num_audits=num_audits),
+    )
+
+
+def test_a_single_replica_waits_for_no_period_and_a_swarm_has_no_draws() -> None:
+    solo = make_spec()
+    assert pay_wait_seconds(solo) == settling_seconds(solo) == 0
+    assert audit_rate(solo) > audit_rate(make_swarm(10)) == 0
+
+
+@pytest.mark.parametrize(
+    ("spec", "num_devices", "seconds", "num_replays"),
+    [
+        pytest.param(make_swarm(200), 1, 40 * ROUND + REPLAY, 5 * 8, id="a fifth of the job"),
+        pytest.param(make_swarm(200, num_audits=10), 1, 20 * ROUND + REPLAY, 10 * 8, id="a tenth of the job"),
+        pytest.param(make_swarm(10, audit_seconds=ROUND), 1, 9 * ROUND, 10 + 8, id="its turn"),
+        pytest.param(make_swarm(10, audit_seconds=ROUND), 2, 5 * ROUND, 20 + 8, id="its turn on two devices"),
+        pytest.param(make_swarm(20, num_audits=0), 1, 20 * ROUND + 8 * REPLAY, 8, id="the end"),
+    ],
+)
+def test_pay_waits_for(spec: JobSpec, num_devices: int, seconds: int, num_replays: int) -> None:
+    assert pay_wait_seconds(spec, num_devices) == seconds
+    assert count_replays(spec, 8, num_devices) == num_replays
+
+
+def test_a_long_job_pays_after_three_days() -> None:
+    assert 0 < pay_wait_seconds(make_swarm(100_000)) - MAX_PERIOD_SECONDS < 3 * ROUND
+
+
+def test_fewer_replicas_have_as_many_periods_together() -> None:
+    assert count_periods(make_swarm(200), 2) == count_periods(make_swarm(200), 8)
+
+
+def test_one_replay_of_all_stages_settles_the_accounts_of_a_replica() -> None:
+    assert settling_seconds(make_swarm(20, stages=3)) == 8 * 3 * REPLAY
+
+
+def test_the_storage_fee_pays_for_the_settling() -> None:
+    quick, slow = make_swarm(20), make_swarm(20, audit_seconds=2 * REPLAY)
+    assert fees.storage_fee(slow, 0, 10**18) == fees.storage_fee(quick, 8 * REPLAY, 10**18)
+
+
+def test_a_verifier_has_the_disk_for_four_periods_in_each_slot_and_for_a_newcomer_in_each() -> None:
+    spec = make_swarm(1000, stages=4)
+    spec = replace(spec, model=replace(spec.model, layer_trained=10**8))
+    period_bytes = (4 + 1) * spec.model.trained_in_stage(stages=1)  # The weights in fp32, and an update of 8 bits.
+    assert verifier_disk_bytes(spec) > (4 + 1) * 32 * period_bytes
+
+
+def test_time_limits_allow_for_the_wait_of_a_record_without_work() -> None:
+    spec = make_swarm(20, audit_seconds=0)
+    assert max_stall_seconds(spec) >= ROUND + spec.max_wait_seconds
+    assert max_record_seconds(spec, 0) >= ROUND + spec.rounds.timeout_seconds
