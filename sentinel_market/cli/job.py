@@ -125,7 +125,7 @@ def show(context: CommandContext, number: int) -> None:
         "start fee": f"{show_amount(terms.start_fee)}, {fee_state} at the acceptance",
         "storage": f"{show_amount(terms.storage_fee)}, paid as the steps are recorded",
         "stake": f"{show_amount(terms.stake)} for a slot, of which {show_amount(terms.deposit)} is the deposit",
-        "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
+        "money": f"{show_amount(job.paid)} paid before fees, of a budget of {show_amount(job.budget)}",
         "workers' pay": str(books),
         "refunded": show_amount(books.refunded),
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",

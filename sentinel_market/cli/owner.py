@@ -152,7 +152,7 @@ def resolve(
     account = None if worker is None else context.resolve_account(worker)
     if not (releases or returns):
         left = leftovers.list_leftovers(chain, job, account)
-        text = f"{_format_leftovers(job, left)}\n\n{leftovers.describe_decision_time(chain, job)}"
+        text = f"{_format_leftovers(chain, job, left)}\n\n{leftovers.describe_decision_time(chain, job)}"
         owner = f" of {account}" if account else ""
         context.print_result({"pay": left}, text if left else f"Job {number} has no held or frozen pay{owner}.")
         return
@@ -163,7 +163,7 @@ def resolve(
         chosen = chosen[:1]
     amount = exact_amount(sum(leftover.steps for leftover in chosen) * job.terms.price)
     outcome, recipient = ("released", account or "the workers") if releases else ("returned", "the submitter")
-    context.print_note(_format_leftovers(job, chosen))
+    context.print_note(_format_leftovers(chain, job, chosen))
     question = f"Give {amount} to {recipient} for good?"
     if not (yes or context.dry_run or confirm(question, otherwise=f"nothing was {outcome}")):
         context.print_result({outcome: []}, f"Nothing was {outcome}.")
@@ -220,11 +220,14 @@ def approve(
 COMMANDS = (admit, remove, reports, resolve, approve, transfer_ownership, accept_ownership)
 
 
-def _format_leftovers(job: Job, leftovers: Sequence[Leftover]) -> str:
+def _format_leftovers(chain: ChainClient, job: Job, leftovers: Sequence[Leftover]) -> str:
     rows = []
     for leftover in leftovers:
         pay = exact_amount(leftover.steps * job.terms.price)
-        rows.append((leftover.worker, leftover.steps, pay, "frozen" if leftover.frozen else "held"))
+        state = "frozen" if leftover.frozen else "held"
+        if chain.vault.get_account(leftover.worker).banned:
+            state += ", and the account is banned"
+        rows.append((leftover.worker, leftover.steps, pay, state))
     return format_table(("Worker", "Steps", "Pay", "State"), rows)
 
 

@@ -73,6 +73,7 @@ class Payroll:
     """The pay of all workers of a job.
 
     Attributes:
+        settled_steps: The steps that have left the held pay by a settlement or a slash, and not by the owner.
         settled_at: When held or frozen pay was last settled, slashed or decided by the owner, or 0.
         highest_settlement: The highest number of a settlement that has applied, or 0.
         false_updates: The settlements that have failed merged steps. Each stands for one failed replay.
@@ -81,11 +82,17 @@ class Payroll:
     """
 
     steps: StepTotals = StepTotals()
+    settled_steps: int = 0
     settled_at: int = 0
     highest_settlement: int = 0
     false_updates: int = 0
     first_suspect_round: int = 0
     damaged: bool = False
+
+    @property
+    def steps_decided_by_owner(self) -> int:
+        """The held steps that the verifier has never settled, and whose pay the network's owner has decided."""
+        return sum(vars(self.steps).values()) - self.steps.held - self.settled_steps
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -84,7 +84,7 @@ def judge_payroll(payroll: Payroll, *, planned_steps: int, recorded_steps: int, 
     all_steps = recorded_steps * stages
     whole = f"{all_steps:,} steps" if stages == 1 else f"the stages' {all_steps:,} steps"
     if all_steps and not steps.held and 2 * steps.released <= all_steps:
-        return Verdict(state="unreleased", reason=f"the pay for only {steps.released:,} of {whole} was released")
+        return Verdict(state="unreleased", reason=f"the pay for {steps.released:,} of {whole} was released")
     if recorded_steps < planned_steps:
         return Verdict(state="unfinished", reason=f"it ended after {progress}")
     if steps.held:
@@ -110,7 +110,7 @@ def is_trusted(payroll: Payroll, record: int) -> bool:
 
 
 def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int) -> list[str]:
-    """Return the sentences about a model's false and left-out updates, which the command, page and model card show.
+    """Return the sentences about false, left-out and unsettled steps, for the command, the page and the model card.
 
     Args:
         left_out_steps: The recorded steps that the loss check has left out of the merge.
@@ -125,6 +125,11 @@ def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int
         )
     if left_out_steps:
         sentences.append(f"The loss check left {format_count(left_out_steps, 'recorded step')} out of the model.")
+    if payroll.steps_decided_by_owner:
+        steps = format_count(payroll.steps_decided_by_owner, "recorded step")
+        sentences.append(
+            f"The network's owner decided the pay for {steps}, for which no audit is known to have passed."
+        )
     return sentences
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -17,7 +17,6 @@ from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, Rou
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
-from sentinel_market.protocol.settlement import Payroll
 from sentinel_market.protocol.verdict import Verdict, is_trusted, judge_run
 from sentinel_market.submitter.doubts import describe_job_doubts
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
@@ -185,7 +184,7 @@ class Receipt(BaseModel):
         doubts = describe_job_doubts(
             self.job_number,
             self.spec,
-            payroll if self.false_updates else Payroll(),
+            payroll if self.false_updates else replace(payroll, false_updates=0),
             self.records,
             left_out_steps=self.left_out_steps,
             trusted_record=self.trusted_record,

@@ -57,12 +57,17 @@ class UnauditedSteps:
     record: int
 
     def describe(self, job_number: int, spec: JobSpec) -> str:
-        """Return the warning for the submitter. It names the steps, and the last checkpoint without them."""
-        return (
+        """Return the warning for the submitter. It names the steps, and a checkpoint without them if one may exist."""
+        warning = (
             f"Worker {short_address(self.account)} failed an audit, and the verifier has not confirmed its recorded "
-            f"{describe_steps(self.steps, spec)}. So the model may hold false steps. To continue from the last "
-            f"checkpoint before them, run `sentinel job pull {job_number} FOLDER --record {self.record}`, "
-            "then `sentinel job continue FOLDER`. Without --keep-history, that checkpoint may be deleted by now."
+            f"{describe_steps(self.steps, spec)}. So the model may hold false steps."
+        )
+        if spec.is_swarm and not spec.rounds.keep_history:  # `describe_job_doubts` names a checkpoint that is kept.
+            return warning
+        return (
+            f"{warning} To continue from the last checkpoint before them, run "
+            f"`sentinel job pull {job_number} FOLDER --record {self.record}`, then `sentinel job continue FOLDER`. "
+            "Without --keep-history, that checkpoint may be deleted by now."
         )
 
 

@@ -57,7 +57,6 @@ class PostedJob:
     Attributes:
         closes_at, ends_at: Upper bounds, because the removal of the verifier can end the job earlier. See `find_end`.
         leases: As they are stored. `describe_lease` adds what follows from the job's end and from bans.
-        verified_steps: The steps of all stages for which the verifier has been paid.
         settlements: Those that have applied, by their number and in the order of their transactions.
     """
 
@@ -69,7 +68,7 @@ class PostedJob:
         self.budget = chain.compute_budget(terms)
         self.paid = self.fees = self.refund = 0
         self.accepted_at = 0
-        self.recorded_steps = self.verified_steps = 0
+        self.recorded_steps = 0
         self.refunded = False
         self.records: list[RoundRecord] = []
         self.record_times: dict[int, int] = {}
@@ -277,11 +276,11 @@ class PostedJob:
     def _price_verifying(self, steps: int) -> int:
         """Return the verifier's pay for settling this many more steps. It is rounded on the running total."""
         price, stages = self.terms.verifier_price, self.terms.stages
-        return price * (self.verified_steps + steps) // stages - price * self.verified_steps // stages
+        return price * (self.payroll.settled_steps + steps) // stages - price * self.payroll.settled_steps // stages
 
     def _pay_for_verifying(self, steps: int) -> None:
         self._pay_verifier(self._price_verifying(steps))
-        self.verified_steps += steps
+        self.payroll = replace(self.payroll, settled_steps=self.payroll.settled_steps + steps)
 
     def _count_fees(self, pay: int) -> int:
         storage_fee = self.terms.storage_fee * self.recorded_steps // self.terms.steps

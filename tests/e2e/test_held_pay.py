@@ -50,8 +50,8 @@ def read_money(network: LabNetwork, name: str) -> int:
 
 def test_each_worker_gets_its_pay_to_the_base_unit(network: LabNetwork, tmp_path: Path) -> None:
     model = small_llama(dim=32, num_layers=2, num_heads=2, num_kv_heads=2, ffn_dim=64, seq_len=SEQ_LEN)
-    training = {"local_steps": 2, "steps": 80, "learning_rate": 1e-3, "bits": 8}
-    spec = make_spec(model, rounds=RoundsSection(steps=2, seconds=20), replicas=2, **training)
+    training = {"local_steps": 2, "steps": 160, "learning_rate": 1e-3, "bits": 8}
+    spec = make_spec(model, rounds=RoundsSection(steps=2, seconds=20), replicas=2, num_audits=20, **training)
     corpus, chain = standard_library().corpus(SEQ_LEN), network.reader
     job_id = post_job(network, spec, corpus.to_bytes())
     network.start_program(VERIFIER, ["tests.support.breakpoints", "verifier", VERIFIER, str(tmp_path), "0"])
@@ -65,15 +65,19 @@ def test_each_worker_gets_its_pay_to_the_base_unit(network: LabNetwork, tmp_path
             time.sleep(0.5)
         return job
 
-    def kill_in_a_replay() -> None:
-        (tmp_path / "replay").touch()
+    def kill_at(point: str) -> None:
+        (tmp_path / point).touch()
         wait_until(lambda _: (tmp_path / "stopped").exists())
         network.kill(VERIFIER)
         (tmp_path / "stopped").unlink()
 
-    # The verifier dies, and a worker with held pay leaves. The job goes on with the other worker.
     wait_until(lambda job: sum(lease.earned > 0 for lease in job.holders.values()) == 2)
-    kill_in_a_replay()
+    for point in ("before a record", "after a record", "before a settlement", "after a settlement"):
+        kill_at(point)
+        network.restart(VERIFIER)
+
+    # The verifier dies, and a worker with held pay leaves. The job goes on with the other worker.
+    kill_at("after a record")
     network.kill(WORKERS[1])
     network.chain.advance_time(chain.deployment.min_hold_period)
     with connect(network, WORKERS[1]) as leaver:
@@ -84,7 +88,7 @@ def test_each_worker_gets_its_pay_to_the_base_unit(network: LabNetwork, tmp_path
     wait_until(lambda job: job.recorded_steps > before.recorded_steps + 4)
 
     # It dies again. Meanwhile the submitter closes the job and takes its refund, and all the job's blobs vanish.
-    kill_in_a_replay()
+    kill_at("replay")
     with connect(network, SUBMITTER) as submitter:
         submitter.market.close_job(job_id)
         network.chain.advance_time(chain.deployment.grace_period)

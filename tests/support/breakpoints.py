@@ -26,6 +26,10 @@ BREAKPOINTS: Final = {
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.steps.inbox.store_blob",
     "replay": "verifier.audits.auditor.find_false_claims",
+    "before a record": "sentinel_market.network.chain.market.Market.close_round",
+    "after a record": "verifier.audits.period_store.PeriodStore.add_rounds",
+    "before a settlement": "sentinel_market.network.chain.market.Market.settle",
+    "after a settlement": "verifier.audits.settlements.short_address",  # The settlement is logged after its receipt.
     "pseudo-gradient": "worker.trainer.StageTrainer.read_weights",
 }
 """The function before which each breakpoint lies."""

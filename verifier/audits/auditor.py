@@ -164,9 +164,7 @@ class Auditor:
         """Return whether nothing is left to replay or to settle, until a record or the passing of time changes that."""
         if not self._session.spec.round_kind.has_pay_periods:
             return not job.payroll.steps.held
-        has_closed_periods = any(period.kept not in self._given_up for period in self._periods.undecided.values())
-        has_audits = self._has_checks or has_closed_periods or self._list_due(job)
-        return not has_audits and not self._periods.list_settlements()
+        return not self._has_audits(job) and not self._periods.list_settlements()
 
     def delete_if_settled(self, job: Job) -> None:
         """Delete the file of the periods if the job is over and holds no pay. The job's folder can then be deleted."""
@@ -201,10 +199,11 @@ class Auditor:
             replay.cancelled.set()
         self._replays.clear()
 
-    @property
-    def _has_checks(self) -> bool:
-        """Whether a replay runs, or a flag or a suspect of damage waits for one."""
-        return bool(self._replays or self._flags) or self.is_deciding_damage
+    def _has_audits(self, job: Job) -> bool:
+        """Return whether a replay runs, or a period, a flag or a suspect of damage waits for one."""
+        has_closed_periods = any(period.kept not in self._given_up for period in self._periods.undecided.values())
+        has_periods = has_closed_periods or bool(self._list_due(job))
+        return has_periods or bool(self._replays or self._flags) or self.is_deciding_damage
 
     def _list_due(self, job: Job) -> list[PayPeriod]:
         return list_due(self.open_periods, job, num_audits=self._session.spec.verification.num_audits)
@@ -354,6 +353,6 @@ class Auditor:
         # The last passes make the job's verdict final, so they wait for the replays that can still change it.
         # A failure never waits, because a slash could meanwhile return the last held pay.
         is_last = job.has_ended and sum(item.steps for item in settlements) >= job.payroll.steps.held
-        if is_last and self._has_checks:
+        if is_last and self._has_audits(job):
             settlements = [item for item in settlements if item.outcome is not Outcome.PASSED]
         self._settler.send(job, settlements)

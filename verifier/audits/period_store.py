@@ -68,7 +68,6 @@ class PeriodStore:
         self._file = find_periods_file(session.participant, session.job_id)
         self._outcomes: dict[int, Outcome] = {}  # The results of the closed periods' replays, by number.
         self._checked_block = -1  # The closed periods were last compared with the chain at this block.
-        self._returned_steps = 0  # The job's returned steps at that block.
         try:
             self._saved = _PeriodsFile.from_bytes(self._file.read_bytes())
         except (FileNotFoundError, MalformedError):
@@ -151,23 +150,20 @@ class PeriodStore:
         self._save(rounds=job.rounds, open=periods, findings=findings)
 
     def forget_settled(self, job: Job) -> None:
-        """Delete the periods whose pay a settlement or a slash has decided. Raises RecoverableError."""
+        """Delete the closed periods whose settlements are on the chain. Raises RecoverableError.
+
+        The periods of a slashed account stay. No pay depends on their replays, but the job's verdict does.
+        """
         if job.block == self._checked_block:
             return
         closed = {}
         for number, period in self._saved.closed.items():
             if not self._market.has_settlement(job.id, number, block=job.block):
                 closed[number] = period
-        periods = self._saved.open
-        if job.payroll.steps.returned != self._returned_steps:
-            held = {position.worker for position in self._market.list_job_positions(job) if position.steps.held}
-            periods = {account: period for account, period in periods.items() if account in held}
-
-        if (periods, closed) != (self._saved.open, self._saved.closed):
-            self._save(open=periods, closed=closed)
+        if closed != self._saved.closed:
+            self._save(closed=closed)
         self._outcomes = {number: outcome for number, outcome in self._outcomes.items() if number in closed}
         self._checked_block = job.block
-        self._returned_steps = job.payroll.steps.returned
 
     def _read_round(self, snapshot: JobSnapshot, record: RoundRecord, number: int) -> RecordedRound:
         job = snapshot.job

@@ -32,6 +32,7 @@ from tests.unit.verifier.pay import (
     passed,
     read_pay,
     replace_workers,
+    skip_time,
 )
 from verifier.steps.inbox import find_spool
 
@@ -188,6 +189,18 @@ def test_a_slashed_worker_is_dropped_without_a_finding_in_the_feed(start_job: St
 
 
 # What the chain learns about the model.
+
+
+@pytest.mark.usefixtures("keeps_first")
+def test_a_cheat_cannot_hide_its_merged_updates_by_getting_slashed(start_job: StartJob) -> None:
+    job = start_job(**LOCAL)
+    job.train_round(lies={FIRST: NUDGE})
+    job.chain.jobs[JOB].slash(FIRST)
+    skip_time(job, 1)
+    job.train_round()
+
+    assert read_pay(job) == StepTotals(returned=2)
+    assert job.snapshot.job.payroll.false_updates == 1
 
 
 @pytest.mark.parametrize(
