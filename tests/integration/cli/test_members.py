@@ -135,7 +135,7 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
         "0.50 TEST an hour",
         "up to 7.00 TEST",
         "3 GB",
-        "a tenth of the job or 3 days",
+        "a fifth of the job or 3 days",
         "--burn-in 10",
         market.net.reader.registry.owner(),
     ):
