@@ -9,7 +9,7 @@ Steps are counted for each stage here, so their pay is always `steps * Terms.pri
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
@@ -92,7 +92,8 @@ class Payroll:
     @property
     def steps_decided_by_owner(self) -> int:
         """The held steps that the verifier has never settled, and whose pay the network's owner has decided."""
-        return sum(astuple(self.steps)) - self.steps.held - self.settled_steps
+        steps = self.steps
+        return steps.released + steps.frozen + steps.burnt + steps.returned - self.settled_steps
 
 
 @dataclass(frozen=True, kw_only=True)
