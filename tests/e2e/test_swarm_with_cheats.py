@@ -17,7 +17,7 @@ from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import ROUNDS_TOPIC, ValidationLossMessage
+from sentinel_market.protocol.messages import ReportMessage, ValidationLossMessage
 from testbed.machines import MACHINES
 from testbed.network import WITHOUT_FEES, LabNetwork
 from testbed.threads import Serve, run_threads
@@ -59,7 +59,7 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
             start(programs)
 
         start_workers([LeaseId(slot, 1) for slot in range(setup.stages * setup.replicas)])
-        feed = Feed(coordinator, job_id, ROUNDS_TOPIC)
+        feed = Feed(coordinator, job_id)
         while True:
             time.sleep(2)
             network.require_alive()
@@ -71,8 +71,9 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
                 continue
             feed.poll()  # The owner may read a job only once it has a report.
             losses = {signed.message.steps: signed.message for signed in feed.messages(ValidationLossMessage)}
+            accused = {signed.message.report.accused for signed in feed.messages(ReportMessage)}
             slashed = {slash.report.accused for slash in network.reader.court.list_slashes(job)}
-            if clean.steps in losses and not job.payroll.steps.frozen:  # A slash returns the frozen pay.
+            if clean.steps in losses and accused <= slashed:
                 break
 
     dropped = {worker for record in records for worker in record.dropped}

@@ -124,7 +124,8 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
     organizer, *backers = (scene.net.party() for _ in range(3))
     model = small_llama(dim=32, num_layers=2, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
     corpus = standard_library().corpus(model.seq_len)
-    spec = make_spec(model, corpus, steps=80, replicas=2, local_steps=4, rounds=replace(ROUNDS, steps=4), eval_steps=80)
+    rounds = replace(ROUNDS, steps=4, seconds=3)  # A pool's round lasts its whole time.
+    spec = make_spec(model, corpus, steps=80, replicas=2, local_steps=4, rounds=rounds, eval_steps=80)
     spec = replace(spec, tokenizer=TOKENIZER)
     number = open_pool(scene.net, organizer, scene.verifier, spec=spec, price=UNIT, stake=POOL_STAKE)
     target = scene.chain.pools.get_pool(number).target
@@ -142,7 +143,7 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
     scene.wait_until(lambda: scene.job(job_id).is_settled)
     recorded = scene.job(job_id).recorded_steps * UNIT
     assert scene.read_pay(job_id, "cheat")["frozen"] == recorded > 0
-    unspent, _ = scene.chain.pools.quote_successor(number, 1)
+    unspent, _ = scene.chain.pools.quote_successor(number)
 
     scene.network.restart(JUDGE)
     scene.wait_until(lambda: scene.chain.court.list_slashes(scene.job(job_id)))
