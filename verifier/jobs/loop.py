@@ -16,6 +16,7 @@ from sentinel_market.engine.corpus.shards import ShardError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
@@ -61,6 +62,7 @@ class JobVerifier:
         self._feed_id: str | None = None  # The feed that the round reads. The id changes if the feed is lost.
         self._is_first_round_of_feed = True
         self._idle_record: str | None = None
+        self._most_records = 0  # The highest number of records that the chain has shown.
         self._busy_at = self._clock.now()
         # The error that kept the job's process from restarting in the last iteration.
         self._obstacle: str | None = None
@@ -147,8 +149,9 @@ class JobVerifier:
             return True
 
         # Send the record. The contract holds the pay for its steps, and applies its drops.
-        if current.record is not None and not snapshot.job.has_ended:
-            self._sender.send_if_due(current.record)
+        record = self._find_undone_record(snapshot) or current.record
+        if record is not None and not snapshot.job.has_ended:
+            self._sender.send_if_due(record)
 
         evaluator.evaluate_part(snapshot)
         if snapshot.job.has_ended and evaluator.is_idle and not self._owes_audits and not self._has_last_uploads():
@@ -159,6 +162,13 @@ class JobVerifier:
         if is_idle and self._state.checkpoints.hand_over(snapshot, evaluator.best):
             self._idle_record = snapshot.plan.parent
         return self._idle_record is None
+
+    def _find_undone_record(self, snapshot: JobSnapshot) -> RoundRecord | None:
+        """Return the next record if a reorganization has undone it. Its round's updates may be deleted by now."""
+        self._most_records = max(self._most_records, snapshot.job.rounds)
+        if snapshot.job.rounds == self._most_records:
+            return None
+        return next(iter(self._sender.list_published(snapshot.plan.parent)), None)
 
     def _settle(self, snapshot: JobSnapshot) -> None:
         """Send the settlements that are decided. A failed transaction must not restart the round's deadline."""

@@ -31,13 +31,17 @@ class RecordSender:
         """Return why the record after this parent could not be sent, or "". The text is safe to publish."""
         return self._failure if parent == self._parent else ""
 
+    def list_published(self, parent: str) -> list[RoundRecord]:
+        """Return the records after this parent whose messages this verifier has in the feed, oldest first."""
+        own = [signed for signed in self._feed.messages(RoundMessage) if signed.signer == self._participant.key.address]
+        return [signed.message.record for signed in own if signed.message.record.parent == parent]
+
     def send_if_due(self, record: RoundRecord) -> None:
         """Send a record, unless it was just tried. Raises ChainUnavailableError or TransactionRejectedError."""
         participant = self._participant
         if record.parent == self._parent and participant.clock.now() < self._retry_at:
             return
-        own = [signed for signed in self._feed.messages(RoundMessage) if signed.signer == participant.key.address]
-        if not any(signed.message.record == record for signed in own):
+        if record not in self.list_published(record.parent):
             return
         self._parent = record.parent
         self._failure = ""
