@@ -57,7 +57,8 @@ def _find_obstacle(spec: JobSpec, court: CourtState, verifier: str) -> Obstacle 
         return Obstacle(
             f"a pool's swarm needs slashing, and {num_judges} other verifiers online can replay its evidence "
             f"within {format_duration(limit)}, where the court needs {court.countersignatures}",
-            "ask the network's owner for more verifiers, or open a pool with --audit all or a shorter update",
+            "ask the network's owner for more verifiers or --slashable-minutes, "
+            "or open a pool with --audit all or a shorter update",
         )
     return None
 

@@ -237,7 +237,7 @@ def test_a_pools_rounds_are_short_by_default_and_are_quoted_with_their_whole_tim
     ("market", "options", "sentence"),
     [
         ({"slashing_classes": ()}, {}, "none in the class .* --audit all"),
-        ({"countersignatures": 2}, {}, "1 other verifiers .* needs 2; use --audit all"),
+        ({"countersignatures": 2}, {}, "1 other verifiers .* needs 2; ask .* --audit all"),
         ({"slashable_period": 2400}, {"local_steps": 100}, "0 other verifiers .* within 5 min"),
     ],
 )
