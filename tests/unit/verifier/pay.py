@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import pytest
+
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import AuditMessage
@@ -20,6 +22,8 @@ EACH_ROUND = LOCAL | {"steps": 40, "num_audits": 10}
 TWO_ROUNDS = LOCAL | {"steps": 80, "num_audits": 10}
 PIPELINES = {"replicas": 2, "stages": 2, "steps": 40, "num_audits": 10}
 """A period is due after two rounds. `FIRST` and `SECOND` share a pipeline."""
+KINDS = pytest.mark.parametrize("kind", [TWO_ROUNDS, PIPELINES], ids=["local steps", "pipelines"])
+"""Runs a test for both kinds of swarm."""
 
 
 def read_pay(job: ScriptedJob, lease: LeaseId = FIRST) -> StepTotals:

@@ -20,12 +20,12 @@ from testbed.in_memory import CONTACT_SECONDS, JOB
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, scale
 from tests.unit.verifier.pay import (
     EACH_ROUND,
+    KINDS,
     LOCAL,
     NUDGE,
     PIPELINES,
     SECOND,
     THIRD,
-    TWO_ROUNDS,
     finish_one_replay,
     finish_replays,
     hold_replays,
@@ -38,7 +38,6 @@ from verifier.steps.inbox import find_spool
 
 pytestmark = pytest.mark.usefixtures("toy_model", "keeps_first")
 
-KINDS = pytest.mark.parametrize("kind", [TWO_ROUNDS, PIPELINES], ids=["local steps", "pipelines"])
 FOURTH = LeaseId(3, 1)
 
 

@@ -25,6 +25,7 @@ from testbed.scripted_job import FIRST, ScriptedJob, StartJob
 from tests.support.variants import soak
 from tests.unit.verifier.pay import (
     EACH_ROUND,
+    KINDS,
     LOCAL,
     NUDGE,
     PIPELINES,
@@ -44,8 +45,6 @@ from verifier.jobs.table import JobTable
 from verifier.steps.inbox import find_spool
 
 pytestmark = pytest.mark.usefixtures("toy_model", "keeps_first")
-
-KINDS = pytest.mark.parametrize("kind", [TWO_ROUNDS, PIPELINES], ids=["local steps", "pipelines"])
 
 
 def record_unnoticed(job: ScriptedJob, **options: Any) -> None:
