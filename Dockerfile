@@ -6,6 +6,7 @@ COPY requirements/runtime.lock requirements/services.lock requirements/
 RUN pip install --no-cache-dir --no-deps --require-hashes -r requirements/runtime.lock -r requirements/services.lock
 # It serves all of these to its members, as a wheel.
 COPY pyproject.toml package.json package-lock.json hardhat.config.js LICENSE ./
+COPY sentinel_detector sentinel_detector
 COPY sentinel_market sentinel_market
 COPY worker worker
 COPY verifier verifier

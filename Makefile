@@ -29,7 +29,7 @@ VENDOR := sentinel_market/coordinator/static/vendor
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper test test-slow test-all test-contracts test-python test-services wheel
+.PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper bench-table test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
 .PHONY: soak-contracts soak-unit soak-integration soak-services soak-e2e coverage-python
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
@@ -124,7 +124,7 @@ $(VENDOR)/ethers.min.js: node_modules/.installed
 RUNNABLE := $(VENV)/.package $(VENDOR)/ethers.min.js
 INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
 # Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
-COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab testbed
+COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_detector sentinel_market worker verifier lab testbed
 
 # With two jobs, Python's packages are installed while the contracts are compiled.
 setup: ## virtual environment, Node, npm packages, compiled contracts
@@ -174,6 +174,9 @@ bench-programs: setup ## the real programs: the CPU time of a job against plain 
 bench-paper: setup-dev ## the paper's experiment with 32 workers, and the README's figure of it; about 7 minutes
 	@$(BIN)/python -m lab.bench.paper --figure docs/images/paper.svg
 
+bench-table: setup ## the paper's first table with the detector alone, for three seeds; about half an hour, and it needs Debian's apt
+	@$(BIN)/python -m lab.bench.paper_table
+
 # ---- test
 
 # Few of these tests wait for a chain, so a third process would only add its imports.
@@ -204,7 +207,7 @@ test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prome
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
 # The shared fixtures would import torch for nothing, and hide the settings of pip and npm in the user's home.
-test-wheel: setup-dev wheel ## install the wheel in an empty environment, start a network, join it and finish a job
+test-wheel: setup-dev wheel ## install the wheel in an empty environment, start a network, join it and finish a job; install the detector alone, and run its example
 	@$(BIN)/python -m pytest -rfE --noconftest -m wheel tests/e2e/test_installed.py $(PYTEST_ARGS)
 
 test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them

@@ -20,6 +20,7 @@ nav:
       - Quickstart: quickstart.md
       - "Tutorial: catch a cheat": catch-a-cheat.md
       - "Tutorial: measure a fine-tune": tutorial.md
+      - Guard your own pipeline: detector.md
   - Use the market:
       - Train on a network: network.md
       - Run a worker: earn.md
@@ -50,6 +51,7 @@ nav:
       - Workers: reference/workers.md
       - Models: reference/models.md
       - Python: reference/python.md
+      - Detector: reference/detector.md
       - HTTP API: reference/http.md
       - Protocol: reference/protocol.md
       - Contracts: reference/contracts.md

@@ -10,6 +10,7 @@ COPY requirements/runtime.lock requirements/torch.lock requirements/
 RUN pip install --no-cache-dir --no-deps --require-hashes -r requirements/runtime.lock \
     && pip install --no-cache-dir -r requirements/torch.lock
 COPY pyproject.toml package.json package-lock.json hardhat.config.js LICENSE README.md ./
+COPY sentinel_detector sentinel_detector
 COPY sentinel_market sentinel_market
 COPY worker worker
 COPY verifier verifier

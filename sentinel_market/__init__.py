@@ -7,6 +7,7 @@ after they have checked their arguments, and the market only with `network=`.
 from __future__ import annotations
 
 import sys
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from sentinel_market.utils.errors import UserError
@@ -15,7 +16,7 @@ if sys.platform == "win32":  # This comes first, because many modules import fcn
     sys.exit("Sentinel Market does not run on native Windows; run `wsl --install`, and install it inside WSL2.")
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
     from pathlib import Path
 
     from sentinel_market.train.data.loading.sources import Data
@@ -27,10 +28,21 @@ if TYPE_CHECKING:
 __all__ = ["UserError", "evaluate", "generate", "resume", "tune"]
 
 
+@contextmanager
+def _checked_packages() -> Iterator[None]:
+    """Raise a UserError at once if a pinned package has another version, and later if an installed one is broken."""
+    from sentinel_market.utils.packages import broken_package_errors, require_pinned_versions
+
+    require_pinned_versions()
+    with broken_package_errors():
+        yield
+
+
 @overload
 def tune(model: str | Path, data: Data, *, dry_run: Literal[False] = False, **options: Any) -> TuneResult: ...
 @overload
 def tune(model: str | Path, data: Data, *, dry_run: Literal[True], **options: Any) -> TrainPlan: ...
+@_checked_packages()
 def tune(
     model: str | Path,
     data: Data = "",  # With a default, a call with TRL's `train_dataset` gets advice instead of a TypeError.
@@ -97,6 +109,7 @@ def tune(
 def resume(folder: str | Path, *, dry_run: Literal[False] = False, **options: Any) -> TuneResult: ...
 @overload
 def resume(folder: str | Path, *, dry_run: Literal[True], **options: Any) -> TrainPlan: ...
+@_checked_packages()
 def resume(
     folder: str | Path,
     *,
@@ -135,6 +148,7 @@ def resume(
     return resume_locally(folder, options, best=best, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
 
 
+@_checked_packages()
 def generate(folder: str | Path, prompt: str | list[dict[str, Any]], **options: Any) -> Completion:
     """Answer a prompt with a result, in the format of its training. Each call loads the model.
 
@@ -162,6 +176,7 @@ def generate(folder: str | Path, prompt: str | list[dict[str, Any]], **options: 
         return generate_text(folder, prompt, **options)
 
 
+@_checked_packages()
 def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
     """Measure a model's loss or task metrics on all rows of a dataset, without training.
 

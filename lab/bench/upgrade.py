@@ -84,7 +84,7 @@ def make_environment(folder: Path) -> int:
 
 def make_next_release(folder: Path, head: str) -> None:
     """Copy this checkout as a release that is not compatible, and add a revision after `head` to its database."""
-    for package in ("sentinel_market", "worker", "verifier"):
+    for package in ("sentinel_detector", "sentinel_market", "worker", "verifier"):
         shutil.copytree(ROOT / package, folder / package)
     (folder / "node_modules").symlink_to(ROOT / "node_modules")
     major, minor, _ = Version(__version__).release

@@ -72,7 +72,7 @@ def pull(context: CommandContext, name: str, number: int, case_id: str, folder: 
     context.print_result({"folder": str(folder)}, f"Judge the evidence with: sentinel case replay {folder}")
 
 
-@subcommand(case, "replay", example="sentinel case replay evidence/")
+@subcommand(case, "replay", example="sentinel case replay evidence/", checks_pins=True)
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def replay(context: CommandContext, folder: Path, device: str) -> int:

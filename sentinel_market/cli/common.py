@@ -201,6 +201,7 @@ def command(
     example: str,
     json_flag: bool = True,
     dry_run_flag: bool = False,
+    checks_pins: bool = False,
     command_class: type[click.Command] = click.Command,
 ) -> Callable[[_F], click.Command]:
     """Turn a function into a click command, which passes it a `CommandContext` as its first argument.
@@ -209,10 +210,16 @@ def command(
         example: Command lines for the help.
         json_flag: Whether to add `--json`. A program that only logs has no use for it.
         dry_run_flag: Whether the command has `--dry-run`, which shows its transaction without sending it.
+        checks_pins: Whether the command needs the pinned versions of torch and the model libraries. No command that
+            gets money back may need them.
     """
 
     def decorate(function: _F) -> click.Command:
         def run(*args: Any, as_json: bool = False, dry_run: bool = False, **kwargs: Any) -> Any:
+            if checks_pins:
+                from sentinel_market.utils.packages import require_pinned_versions
+
+                require_pinned_versions()
             context = CommandContext(as_json=as_json, dry_run=dry_run)
             result = function(context, *args, **kwargs)
             has_used_plan = "plan" in vars(context)  # Reading `context.plan` would import the slow chain package.
@@ -239,11 +246,13 @@ def command(
     return decorate
 
 
-def subcommand(group: click.Group, name: str, *, example: str, json_flag: bool = True) -> Callable[[_F], click.Command]:
+def subcommand(
+    group: click.Group, name: str, *, example: str, json_flag: bool = True, checks_pins: bool = False
+) -> Callable[[_F], click.Command]:
     """Like `command`, but also add the command to a group."""
 
     def decorate(function: _F) -> click.Command:
-        new_command = command(name, example=example, json_flag=json_flag)(function)
+        new_command = command(name, example=example, json_flag=json_flag, checks_pins=checks_pins)(function)
         group.add_command(new_command)
         return new_command
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _SHOWN_DIGITS: Final = 16
 
 
-@command("doctor", example="sentinel doctor\nsentinel doctor --device cuda --burn-in 10")
+@command("doctor", example="sentinel doctor\nsentinel doctor --device cuda --burn-in 10", checks_pins=True)
 @device_option
 @click.option(
     "--burn-in",

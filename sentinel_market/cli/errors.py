@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from sentinel_market.cli.output import to_json
-from sentinel_market.utils.errors import SentinelError, SpecError, TransactionRejectedError, UserError
+from sentinel_market.utils.errors import ConfigError, SentinelError, SpecError, TransactionRejectedError, UserError
 from sentinel_market.utils.files import describe_os_error
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import escape_controls
@@ -63,7 +63,11 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
 
 
 def _reword(error: BaseException, args: Sequence[str]) -> BaseException:
-    """Return an error of click with a way out and with the line's other mistakes, and any other error as it is."""
+    """Give a way out to the error of a broken package, and to one of click, with the line's other mistakes."""
+    from sentinel_market.utils.packages import describe_broken_package
+
+    if _find_missing_extra(error) is None and (message := describe_broken_package(error)):
+        return ConfigError(message)
     if not isinstance(error, (click.NoSuchCommand, click.NoSuchOption, click.BadParameter)) or error.ctx is None:
         return error
     from sentinel_market.cli.suggestions import list_mistakes, suggest_command, suggest_option
@@ -93,16 +97,20 @@ def _describe_error(error: BaseException) -> dict[str, Any]:
     if isinstance(error, OSError):  # An error that names a file counts as the user's mistake.
         exit_code = 2 if error.filename else 1
         return {"type": error_type, "message": describe_os_error(error), "exit_code": exit_code}
-    if isinstance(error, ModuleNotFoundError):
-        package = (error.name or "").partition(".")[0]
-        if package in EXTRAS:
-            fix = f"run your `pip install` line again with the extra [{EXTRAS[package]}]"
-            return {"type": error_type, "message": f"this needs the package {package}; {fix}", "exit_code": 2}
+    if package := _find_missing_extra(error):
+        fix = f"run your `pip install` line again with the extra [{EXTRAS[package]}]"
+        return {"type": error_type, "message": f"this needs the package {package}; {fix}", "exit_code": 2}
     message = (
         f"unexpected {error_type}: {escape_controls(str(error))}; "
         "run again with SENTINEL_DEBUG=1 and report what it prints"
     )
     return {"type": error_type, "message": message, "exit_code": 1}
+
+
+def _find_missing_extra(error: BaseException) -> str | None:
+    """Return the key of `EXTRAS` that the error has not found, if any."""
+    package = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else None
+    return package if package in EXTRAS else None
 
 
 def _describe_own_error(error: SentinelError) -> dict[str, Any]:

@@ -200,7 +200,7 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
     context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
 
 
-@subcommand(job_group, "pull", example="sentinel job pull 1 my-model")
+@subcommand(job_group, "pull", example="sentinel job pull 1 my-model", checks_pins=True)
 @_job_number
 @click.argument("folder", type=PATH, required=False)
 @_key

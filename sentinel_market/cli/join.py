@@ -40,6 +40,7 @@ sentinel join https://market.example:8700#DIGEST --as verifier --min-pay 0.5
 sentinel join https://market.example:8700#DIGEST --service
 """,
     json_flag=False,
+    checks_pins=True,
 )
 @click.argument("line")
 @click.option(

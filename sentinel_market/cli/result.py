@@ -51,7 +51,7 @@ def _parse_prompt(text: str) -> str | list[dict[str, Any]]:
         ) from None
 
 
-@command("generate", example='sentinel generate my-model "How much stake do I have?"')
+@command("generate", example='sentinel generate my-model "How much stake do I have?"', checks_pins=True)
 @_folder
 @click.argument("prompt")
 def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -> None:
@@ -78,7 +78,7 @@ def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -
 generate.params += [OptionFlag(option) for option in get_options(GenerateOptions).values()]
 
 
-@command("evaluate", example="sentinel evaluate my-model test.jsonl --metric exact")
+@command("evaluate", example="sentinel evaluate my-model test.jsonl --metric exact", checks_pins=True)
 @click.argument("model")
 @click.argument("data")
 def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> None:
@@ -101,7 +101,7 @@ evaluate.params += [
 ]
 
 
-@subcommand(model, "verify", example="sentinel model verify my-model")
+@subcommand(model, "verify", example="sentinel model verify my-model", checks_pins=True)
 @_folder
 @click.option("--chain", is_flag=True, help="Fail unless the current network confirms the job and its records.")
 def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
@@ -124,7 +124,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
     return CHECK_FAILED if check.problems or lacks_confirmation else 0
 
 
-@subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")
+@subcommand(model, "merge", example="sentinel model merge my-model my-merged-model", checks_pins=True)
 @_folder
 @click.argument("out", type=PATH)
 @click.option(
@@ -147,7 +147,7 @@ def merge_adapter(
     )
 
 
-@subcommand(model, "export", example="sentinel model export my-model my-gguf --type q8_0")
+@subcommand(model, "export", example="sentinel model export my-model my-gguf --type q8_0", checks_pins=True)
 @_folder
 @click.argument("out", type=PATH)
 @click.option(
@@ -179,7 +179,7 @@ def export(
     )
 
 
-@subcommand(model, "push", example="sentinel model push my-model my-name/my-model --public")
+@subcommand(model, "push", example="sentinel model push my-model my-name/my-model --public", checks_pins=True)
 @_folder
 @click.argument("repository")
 @click.option("--public", is_flag=True, help="Create a public repository, or allow uploading to one.")
@@ -195,7 +195,7 @@ def push(context: CommandContext, folder: Path, repository: str, *, public: bool
     context.print_result({"url": url}, f"The model is at {escape_controls(url)}")
 
 
-@subcommand(model, "add", example="sentinel model add models/our-base")
+@subcommand(model, "add", example="sentinel model add models/our-base", checks_pins=True)
 @_folder
 def add(context: CommandContext, folder: Path) -> None:
     """Add a local model to this machine's cache, so that its worker or verifier can use it."""

@@ -38,6 +38,7 @@ run.add_command(coordinator)
     "worker",
     example="sentinel run worker alice\nsentinel run worker alice --min-pay 0.5 --max-stake 20",
     json_flag=False,
+    checks_pins=True,
 )
 @click.argument("name")
 @shared_options
@@ -52,7 +53,7 @@ def worker(context: CommandContext, name: str, **flags: Any) -> None:
     start_patiently(context, name, lambda: _serve(context, name, "worker", flags))
 
 
-@subcommand(run, "verifier", example="sentinel run verifier victor", json_flag=False)
+@subcommand(run, "verifier", example="sentinel run verifier victor", json_flag=False, checks_pins=True)
 @click.argument("name")
 @shared_options
 @device_option

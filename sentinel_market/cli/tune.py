@@ -29,6 +29,7 @@ sentinel tune my-config "web/*.jsonl.zst" code.jsonl --data-weights 3,1 --tokens
 sentinel tune my-config "web/*.jsonl.zst" --tokens 10B --replicas 64 --crowdfund 14d --title "An open model"
 """,
     command_class=TrainCommand,
+    checks_pins=True,
 )
 @click.argument("model")
 @click.argument("data", nargs=-1, required=True)
@@ -61,6 +62,7 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
     "continue",
     example="sentinel job continue my-model --steps 50\nsentinel job continue 1 --replicas 5",
     command_class=ContinueCommand,
+    checks_pins=True,
 )
 @click.argument("job")
 @add_run_flags

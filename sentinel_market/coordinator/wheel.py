@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.version import COMPATIBILITY_TAG, __version__
 
 _ROOT: Final = Path(__file__).parents[2]
-_PACKAGES: Final = ("sentinel_market", "worker", "verifier")
+_PACKAGES: Final = ("sentinel_detector", "sentinel_market", "worker", "verifier")
 _PROJECT_FOLDER: Final = "sentinel_market/coordinator/project"
 _WHEEL_FILE: Final = "Wheel-Version: 1.0\nGenerator: sentinel-market\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 

@@ -82,16 +82,16 @@ def judge_payroll(payroll: Payroll, *, planned_steps: int, recorded_steps: int, 
 
     steps = payroll.steps
     all_steps = recorded_steps * stages
-    whole = f"{all_steps:,} steps" if stages == 1 else f"the stages' {all_steps:,} steps"
+    total = f"{all_steps:,} steps" if stages == 1 else f"the stages' {all_steps:,} steps"
     if all_steps and not steps.held and 2 * steps.released <= all_steps:
-        return Verdict(state="unreleased", reason=f"the pay for {steps.released:,} of {whole} was released")
+        return Verdict(state="unreleased", reason=f"the pay for {steps.released:,} of {total} was released")
     if recorded_steps < planned_steps:
         return Verdict(state="unfinished", reason=f"it ended after {progress}")
     if steps.held:
-        return Verdict(state="settling", reason=f"the pay for {steps.held:,} of {whole} awaits its audits")
+        return Verdict(state="settling", reason=f"the pay for {steps.held:,} of {total} awaits its audits")
     if payroll.false_updates:
         return Verdict(state="tainted", reason=describe_false_updates(payroll.false_updates))
-    return Verdict(state="success", reason=f"the pay for {steps.released:,} of {whole} was released")
+    return Verdict(state="success", reason=f"the pay for {steps.released:,} of {total} was released")
 
 
 def judge_run(verdict: Verdict, inherited_false_updates: int) -> Verdict:

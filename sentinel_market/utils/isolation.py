@@ -27,11 +27,12 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 
 import psutil
 
-from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError, SentinelError, StoppedError
 from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.fork_server import ForkedServer, ForkServer
 from sentinel_market.utils.mapped import find_file, map_file
 from sentinel_market.utils.memory import add_wsl_hint, free_memory
+from sentinel_market.utils.packages import broken_package_errors, describe_broken_package
 from sentinel_market.utils.role_packages import prefer_role_packages, prefers_role_packages
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
@@ -59,6 +60,8 @@ _launcher_lock = threading.Lock()
 _launcher: ForkServer | None = None
 _parent: socket.socket | None = None
 """In a child, the connection to its program."""
+_import_error: ConfigError | None = None
+"""In the launcher and its children, the error of a broken package that has stopped the launcher's imports."""
 
 
 class ChildProcess:
@@ -70,6 +73,9 @@ class ChildProcess:
         builds_models: Whether the launcher imports transformers and peft first. It always imports torch.
         preload: More modules for the launcher to import, which saves each later child that time.
         stopping: Cancels the start when set.
+
+    Raises:
+        ConfigError: An installed package is broken, so the launcher cannot import the libraries.
     """
 
     def __init__(
@@ -225,7 +231,7 @@ def _fork_child(preload: Callable[[], None]) -> socket.socket:
     def fork(launcher: ForkServer) -> socket.socket:
         if psutil.MACOS:
             return launcher.fork(_exec_child)[0]
-        launcher.preload(preload)
+        launcher.preload(partial(_preload_in_launcher, preload))
         return launcher.fork(_run_child)[0]
 
     with _launcher_lock:
@@ -243,6 +249,18 @@ def _preload(builds_models: bool, modules: Sequence[str]) -> None:
         load_model_libraries()
     for name in ("torch", *modules):
         import_module(name)
+
+
+def _preload_in_launcher(preload: Callable[[], None]) -> None:
+    """Keep a broken package's error for the children to report. If the launcher ended, they would seem to crash."""
+    global _import_error  # noqa: PLW0603 (a process imports once)
+    if _import_error is not None:
+        return
+    try:
+        with broken_package_errors():
+            preload()
+    except ConfigError as error:
+        _import_error = error
 
 
 def _exec_child(connection: socket.socket) -> NoReturn:
@@ -270,13 +288,16 @@ def _call(function: Callable[..., object], args: Sequence[object]) -> tuple[type
         with disk_errors():
             return None, function(*args)
     except SentinelError as error:
-        return type(error), str(error)
+        return type(error), describe_broken_package(error) or str(error)
     except BaseException as error:  # noqa: BLE001 (a job can cause any exception)
         reason = escape_controls(first_line(error)[:200])
-        return ProcessFailedError, f"its process has raised {type(error).__name__}({reason})"
+        message = describe_broken_package(error) or f"its process has raised {type(error).__name__}({reason})"
+        return ProcessFailedError, message
 
 
 def _initialize_child(environment: Mapping[str, str], path: list[str], runs_role: bool) -> int:
+    if _import_error is not None:
+        raise _import_error
     os.environ.clear()
     os.environ.update(environment)
     sys.path[:] = path

@@ -13,6 +13,8 @@ NUMERICS_VERSION: Final = 16
 
 Every compute class then gets a new id.
 """
+PINS: Final = {"transformers": "5.27.1", "peft": "0.22.0", "tokenizers": "0.23.3", "torch": "2.13.0"}
+"""The packages whose versions are part of every compute class. pyproject.toml has the same pins."""
 COMPATIBILITY_TAG: Final = f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION}"
 """All programs of a network must have the same tag."""
 VERSION_TEXT: Final = f"{__version__} (protocol {PROTOCOL_VERSION}, numerics {NUMERICS_VERSION})"

@@ -1,6 +1,6 @@
-"""The wheel of `make wheel`, in an empty virtual environment and folder. `make test-wheel` runs this file.
+"""The wheel of `make wheel`, and the detector alone, each in an empty virtual environment and folder.
 
-It downloads all dependencies and the chain's tools.
+`make test-wheel` runs this file. It downloads all dependencies and the chain's tools.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from packaging.utils import canonicalize_name
 
 from testbed.ports import find_free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.wheel, pytest.mark.timeout(1200)]
 ROOT = Path(__file__).parents[2]
+DETECTOR = ROOT / "sentinel_detector"
 
 
 @pytest.fixture(scope="module")
@@ -32,18 +34,26 @@ def wheel() -> Path:
     return path
 
 
-@pytest.fixture(scope="module")
-def venv(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The wheel's metadata chooses the packages, and the lock files only their versions."""
-    folder = tmp_path_factory.mktemp("venv")
+@contextmanager
+def install(requirement: str | Path, folder: Path) -> Iterator[Path]:
+    """Make a virtual environment. The requirement chooses the packages, and the lock files only their versions."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-    pins = re.findall(r"^\S+==\S+", (ROOT / "requirements" / "runtime.lock").read_text(), re.MULTILINE)
+    locks = "".join((ROOT / "requirements" / name).read_text() for name in ("runtime.lock", "torch.lock"))
+    pins = re.findall(r"^\S+==\S+", locks, re.MULTILINE)
     constraints = folder / "constraints.txt"
     constraints.write_text("\n".join(pins))
     pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install", "--quiet", "--no-compile"]
-    subprocess.run([*pip, "--constraint", constraints, f"{wheel}[network]"], cwd=folder, check=True)
-    yield folder
-    shutil.rmtree(folder)
+    subprocess.run([*pip, "--constraint", constraints, requirement], cwd=folder, check=True)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="module")
+def venv(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with install(f"{wheel}[network]", tmp_path_factory.mktemp("venv")) as folder:
+        yield folder
 
 
 @pytest.fixture
@@ -103,10 +113,43 @@ def test_the_wheel_has_types_and_no_lab(wheel: Path) -> None:
     root = zipfile.Path(wheel)
     (info,) = [path for path in root.iterdir() if path.name.endswith(".dist-info")]
     packages = {path.name for path in root.iterdir()} - {info.name}
-    assert packages == {"sentinel_market", "worker", "verifier"}
+    assert packages == {"sentinel_detector", "sentinel_market", "worker", "verifier"}
     assert all((root / package / "py.typed").exists() for package in packages)
     assert "sentinel-lab" not in (info / "entry_points.txt").read_text()
     assert "Classifier: Typing :: Typed" in (info / "METADATA").read_text(encoding="utf-8")
+
+
+def test_the_wheel_contains_the_detector_and_does_not_depend_on_it(wheel: Path) -> None:
+    """A stranger could publish a package of that name."""
+    root = zipfile.Path(wheel)
+    modules = {path.name for path in DETECTOR.glob("*.py")}
+    assert {path.name for path in (root / "sentinel_detector").iterdir()} == {*modules, "py.typed"}
+    (info,) = [path for path in root.iterdir() if path.name.endswith(".dist-info")]
+    metadata = (info / "METADATA").read_text(encoding="utf-8")
+    required = {canonicalize_name(name) for name in re.findall(r"^Requires-Dist: ([\w.-]+)", metadata, re.MULTILINE)}
+    assert "torch" in required
+    assert "sentinel-detector" not in required
+
+
+def test_the_detector_installs_alone_and_its_example_bans_only_the_liar(tmp_path: Path) -> None:
+    def find_bans(venv: Path, *options: str) -> list[str]:
+        # With -I, Python ignores PYTHONPATH and the user's own packages.
+        command = [venv / "bin" / "python", "-I", ROOT / "examples" / "detector" / "pipeline.py", *options]
+        output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
+        assert "loss" in output
+        return re.findall(r"rank (\d+) is banned", output)
+
+    sources = set(DETECTOR.iterdir())
+    with install(DETECTOR, tmp_path / "venv") as venv:
+        assert {path.name for path in set(DETECTOR.iterdir()) - sources} <= {"__pycache__"}
+        (site_packages,) = venv.glob("lib/python*/site-packages")
+        installed = {path.name for path in site_packages.iterdir()}
+        assert not installed & {"sentinel_market", "worker", "verifier", "numpy", "transformers", "matplotlib"}
+        modules = {path.name for path in DETECTOR.glob("*.py")}
+        assert {path.name for path in (site_packages / "sentinel_detector").iterdir()} == {*modules, "py.typed"}
+
+        assert find_bans(venv) == ["1"]
+        assert find_bans(venv, "--honest") == []
 
 
 def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:

@@ -14,6 +14,7 @@ from types import ModuleType
 import pytest
 
 from sentinel_market.cli.errors import EXTRAS
+from sentinel_market.utils.version import __version__
 
 ROOT = Path(__file__).parents[2]
 
@@ -174,9 +175,15 @@ def test_the_licence_is_apache_2() -> None:
     assert PYPROJECT["project"]["license"] == "Apache-2.0"
 
 
+def test_the_detector_has_the_version_of_the_market_and_needs_only_torch() -> None:
+    project = tomllib.loads((ROOT / "sentinel_detector" / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert project["version"] == __version__, "change the version in sentinel_detector/pyproject.toml too"
+    assert names("\n".join(project["dependencies"])) == {"torch"}
+
+
 def test_every_package_of_the_tree_is_installed_with_it() -> None:
     """A folder without __init__.py, or a data file that is not listed, is missing from an installation."""
-    for top in ("sentinel_market", "worker", "verifier", "lab"):
+    for top in ("sentinel_detector", "sentinel_market", "worker", "verifier", "lab"):
         for folder in {path.parent for path in (ROOT / top).rglob("*.py")}:
             assert (folder / "__init__.py").exists(), f"{folder.relative_to(ROOT)} has no __init__.py"
     listed = PYPROJECT["tool"]["setuptools"]["package-data"]["sentinel_market"]

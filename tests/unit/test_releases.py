@@ -25,6 +25,7 @@ from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.utils import version
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
@@ -50,6 +51,7 @@ def test_the_pins_change_only_with_the_numerics_version() -> None:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["dependencies"]
     pins = {line for line in dependencies if line.startswith(("peft", "tokenizers", "torch", "transformers"))}
     assert pins == PINS.get(NUMERICS_VERSION), "raise NUMERICS_VERSION, and add its pins to PINS"
+    assert pins == {f"{name}=={pin}" for name, pin in version.PINS.items()}, "change the pins in utils/version.py too"
 
 
 def test_a_release_needs_its_own_tag_and_a_dated_changelog() -> None:

@@ -30,11 +30,10 @@ from torch.nn import functional
 
 from sentinel_market.engine.compute.device import find_backend, is_cpu, require_device
 from sentinel_market.engine.config.spec import ComputeClass
-from sentinel_market.utils.version import NUMERICS_VERSION
+from sentinel_market.utils.version import NUMERICS_VERSION, PINS
 
 VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
 """The known digests of `conformance.vectors`."""
-_LIBRARIES: Final = ("transformers", "peft", "tokenizers")
 _OMP_PAUSE_SOFT: Final = 1
 _SELF_TUNING_PACKAGES: Final[tuple[str, ...]] = ("fla", "causal_conv1d")
 """For recurrent layers, transformers would use these packages' autotuned kernels, so their import is blocked."""
@@ -148,7 +147,7 @@ def class_fields(device: str) -> dict[str, str]:
 
 def portable_fields() -> dict[str, str]:
     """Return the versions that the portable class's id hashes. The builds of torch for CPU and CUDA are one class."""
-    versions = {name: metadata.version(name) for name in _LIBRARIES}
+    versions = {name: metadata.version(name) for name in PINS}
     return {"numerics": str(NUMERICS_VERSION), **versions, "torch": torch.__version__.partition("+")[0]}
 
 

@@ -48,7 +48,7 @@ def read_instruction(name: str) -> str:
 def link_image(folder: Path) -> None:
     """Make a Python environment with only our package and those of the lock files that the image installs."""
     venv.create(folder, symlinks=True)
-    for name in ("sentinel_market", "worker", "verifier"):
+    for name in ("sentinel_detector", "sentinel_market", "worker", "verifier"):
         assert f"{name} {name}" in read_instruction("COPY")
         (folder / name).symlink_to(ROOT / name)
     locks = "".join((ROOT / name).read_text() for name in re.findall(r"-r (\S+)", read_instruction("RUN")))

@@ -12,7 +12,7 @@ from scripts.cli_reference import list_commands, render
 from sentinel_market.cli.main import cli
 
 ROOT = Path(__file__).parents[3]
-SOURCE_FOLDERS = ("sentinel_market", "worker", "verifier", "lab", "examples")
+SOURCE_FOLDERS = ("sentinel_detector", "sentinel_market", "worker", "verifier", "lab", "examples")
 MENTION = re.compile(r"""(?:[`"]|\\n|: +|^ *)sentinel ([a-z][^`"\\\n]*)""", re.MULTILINE)
 """A command after a backtick, a quote or a colon, or at the start of a line."""
 NOT_COMMANDS = ("identity",)

@@ -36,7 +36,8 @@ def test_an_installation_of_the_wheel_serves_the_same_wheel(tmp_path: Path) -> N
     assert build_wheel(site) == wheel
     assert [program.name for program in (site / "bin").iterdir()] == ["sentinel"]
     assert not (site / "lab").exists()
-    assert {file.parent.name for file in site.glob("*/py.typed")} == {"sentinel_market", "worker", "verifier"}
+    typed = {file.parent.name for file in site.glob("*/py.typed")}
+    assert typed == {"sentinel_detector", "sentinel_market", "worker", "verifier"}
     require_page_libraries(site)
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

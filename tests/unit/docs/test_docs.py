@@ -84,7 +84,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_files_that_a_page_names_exist(page: Path) -> None:
-    pattern = r"`((?:contracts|docs|examples|lab|scripts|sentinel_market|testbed|tests|verifier|worker)/[\w./]*)`"
+    pattern = r"`((?:contracts|docs|examples|lab|scripts|sentinel_\w+|testbed|tests|verifier|worker)/[\w./]*)`"
     paths = re.findall(pattern, page.read_text(encoding="utf-8"))
     assert [path for path in paths if not (ROOT / path).exists()] == []
 

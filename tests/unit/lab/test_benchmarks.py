@@ -14,6 +14,7 @@ FOLDER = Path(bench.__file__).parent
 SHARED_MODULES = {
     "__init__",
     "local_rounds",
+    "mesh",
     "paper_figure",
     "paper_jobs",
     "pay_periods",

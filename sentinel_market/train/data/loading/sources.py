@@ -319,11 +319,11 @@ def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
         return builder.as_streaming_dataset()
     except ConfigError:
         raise
-    except Exception as error:  # noqa: BLE001 (the errors of the network, the hub and the readers share no base)
+    except Exception as error:  # The errors of the network, the hub and the readers share no base.
         raise ConfigError(
             f"there is no file or folder {source}, and no dataset of this name could be loaded from the Hub "
             f"({short_reason(error)}); check the path, or write OWNER/NAME or OWNER/NAME:SUBSET"
-        ) from None
+        ) from error
 
 
 def _require_own_files(builder: datasets.DatasetBuilder, source: str) -> None:
@@ -400,10 +400,10 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
                 if type(class_id) is int:
                     row[column] = class_names[column][class_id] if class_id >= 0 else None
             yield row
-    except Exception as error:  # noqa: BLE001 (decoders and transforms can raise anything)
+    except Exception as error:  # Decoders and transforms can raise anything.
         raise ConfigError(
             f"{name} cannot be read ({short_reason(error)}); try again, or keep only its text columns"
-        ) from None
+        ) from error
 
 
 def _as_json_types(value: Any) -> Any:

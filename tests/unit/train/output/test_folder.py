@@ -59,7 +59,7 @@ KINDS = {
 STRANGER = """
 import gc, os, pathlib, sys
 gc.disable()
-sys.modules.update(dict.fromkeys(("sentinel_market", "worker", "verifier", "lab", "bitsandbytes")))
+sys.modules.update(dict.fromkeys(("sentinel_detector", "sentinel_market", "worker", "verifier", "lab", "bitsandbytes")))
 import peft, torch
 outputs = {}
 for folder in sys.argv[2:]:

@@ -1,0 +1,277 @@
+"""The numbers that the detector computes for each tensor.
+
+In the formulas, x is the mean row of the new tensor, and m is the exponential moving average (EMA) of earlier means.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Literal
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from sentinel_detector.sample import Sample, find_peak
+
+Direction = Literal["forward", "backward"]
+
+_NUM_PROJECTIONS = 8
+_COHERENCE_ROWS = 64
+_TOKEN_BUCKETS = 2048
+_TOKEN_CHANNELS = 128
+
+
+@dataclass(frozen=True, kw_only=True)
+class Metric:
+    """A number that is computed for each tensor, and flags the tensor if it is an outlier among its recent values.
+
+    Example:
+        ```python
+        sparsity = Metric(name="sparsity", statistic=lambda sample: (sample.rows == 0).double().mean())
+        detector = Detector(metrics=[*DEFAULT_METRICS, sparsity])
+        ```
+
+    Attributes:
+        name: The metric's name in results and plots.
+        statistic: Reduces a `Sample` to a tensor, or returns None if the metric does not apply. Without a `distance`,
+            the statistic must be one number, which is the metric's value.
+        distance: Compares the statistic with its EMA, and returns one number, or None if it cannot. The detector keeps
+            that EMA, so the statistic's shape must not depend on the number of rows.
+        directions: The passes in which the metric applies.
+        extras: The keywords of `Detector.observe` that the statistic reads from `Sample.extras`. The metric applies
+            only if they are all given.
+        log_scale: Compute the thresholds from logarithms, so that they are relative. The value must not be negative.
+        has_upper_threshold: Whether a high value is suspicious. A low value always is.
+        min_iqr: The smallest interquartile range that the thresholds assume, after the logarithm.
+        margin_scale: A factor for the distance between the quartiles and the thresholds.
+    """
+
+    name: str
+    statistic: Callable[[Sample], Tensor | None]
+    distance: Callable[[Tensor, Tensor], Tensor | None] | None = None
+    directions: tuple[Direction, ...] = ("forward", "backward")
+    extras: tuple[str, ...] = ()
+    log_scale: bool = False
+    has_upper_threshold: bool = True
+    min_iqr: float = 0.1
+    margin_scale: float = 1.0
+
+    def applies(self, direction: Direction, extras: Collection[str]) -> bool:
+        """Return whether the metric applies to a tensor of this pass that comes with these keywords."""
+        return direction in self.directions and all(name in extras for name in self.extras)
+
+
+def _mean_row(sample: Sample) -> Tensor:
+    return sample.mean
+
+
+def _mean_absolute_difference(new: Tensor, ema: Tensor) -> Tensor:
+    return (new - ema).abs().mean()
+
+
+def _normalized_l2_distance(new: Tensor, ema: Tensor) -> Tensor:
+    distance: Tensor = (_normalize(new) - _normalize(ema)).norm()
+    return distance
+
+
+def _sign_flip_ratio(new: Tensor, ema: Tensor) -> Tensor:
+    return (new * ema < 0).double().mean()
+
+
+def _projected_deciles(sample: Sample) -> Tensor:
+    projections = sample.clipped_rows @ _random_projections(sample.clipped_rows.shape[1])
+    ranks = [len(projections) * decile // 10 for decile in range(1, 10)]
+    return projections.sort(dim=0).values[ranks]
+
+
+@lru_cache(maxsize=8)
+def _random_projections(channels: int) -> Tensor:
+    """Return fixed random vectors, shape [channels, 8], so that a saved EMA fits every detector."""
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(channels, _NUM_PROJECTIONS, dtype=torch.float64, generator=generator, device="cpu")
+
+
+def _root_mean_square(sample: Sample) -> Tensor:
+    return sample.clipped_rows.square().mean().sqrt()
+
+
+def _peak(sample: Sample) -> Tensor:
+    return sample.rows.new_tensor(find_peak(sample.tensor))
+
+
+def _min_row_std(sample: Sample) -> Tensor | None:
+    if not (sample.rows < 0).any():
+        return None
+    values = sample.tensor.float()
+    norms: Tensor = (values - values.mean(dim=-1, keepdim=True)).norm(dim=-1)  # This is faster than `Tensor.std`.
+    return norms.min() / math.sqrt(values.shape[-1])
+
+
+def _coherence(sample: Sample) -> Tensor | None:
+    stride = math.ceil(len(sample.clipped_rows) / _COHERENCE_ROWS)
+    unit_rows = _normalize(sample.clipped_rows[::stride])
+    num_pairs = len(unit_rows) * (len(unit_rows) - 1)
+    if num_pairs == 0:
+        return None
+    cosines = (unit_rows @ unit_rows.T).fill_diagonal_(0)
+    return (cosines.square().sum() / num_pairs).sqrt()
+
+
+def _input_cosine(sample: Sample) -> Tensor | None:
+    stage_input = _get_matching_rows(sample, "stage_input")
+    return _mean_cosine(_centered_unit_rows(sample.rows), _centered_unit_rows(stage_input))
+
+
+def _unit_rows_by_token(sample: Sample) -> Tensor:
+    """Return the sum of the unit rows of each token id, shape [2048, at most 128]. Ids share sums modulo 2048."""
+    ids = sample.extras["token_ids"]
+    if ids.ndim != 1 or ids.is_floating_point():
+        raise ValueError(f"token_ids must be integers of the shape {list(sample.tensor.shape[:-1])}")
+    unit_rows = _centered_unit_rows(sample.rows[:, :_TOKEN_CHANNELS])
+    table = unit_rows.new_zeros(_TOKEN_BUCKETS, unit_rows.shape[1])
+    return table.index_add_(0, ids.long() % _TOKEN_BUCKETS, unit_rows)
+
+
+def _token_cosine(new: Tensor, ema: Tensor) -> Tensor | None:
+    """Each id counts once, so that padding and the tokens of a chat template do not outweigh the others."""
+    is_present = new.any(dim=1)
+    return _mean_cosine(_normalize(new[is_present]), _normalize(ema[is_present]))
+
+
+def _target_cosine(sample: Sample) -> Tensor | None:
+    embeddings = _centered_unit_rows(_get_matching_rows(sample, "target_embeddings"))
+    negative_gradients = _normalize(-sample.rows)
+    return _mean_cosine(_whiten(negative_gradients), _whiten(embeddings))
+
+
+def _get_matching_rows(sample: Sample, name: str) -> Tensor:
+    rows = sample.extras[name]
+    if rows.shape != sample.rows.shape or not rows.is_floating_point():
+        raise ValueError(f"{name} must be floats of the tensor's shape {list(sample.tensor.shape)}, or be left out")
+    return rows
+
+
+def _normalize(vectors: Tensor, dim: int = -1) -> Tensor:
+    return functional.normalize(vectors, dim=dim, eps=1e-100)
+
+
+def _whiten(rows: Tensor) -> Tensor:
+    """Normalize each channel over the rows, which cancels the gain of the final norm. Then normalize each row."""
+    return _normalize(_normalize(rows, dim=0))
+
+
+def _centered_unit_rows(rows: Tensor) -> Tensor:
+    """Return unit vectors without the component that all rows share. Padding stays zero."""
+    unit_rows = _normalize(rows)
+    is_nonzero = unit_rows.any(dim=1, keepdim=True)
+    mean = unit_rows.sum(dim=0) / is_nonzero.sum().clamp(min=1)
+    return _normalize(unit_rows - mean) * is_nonzero
+
+
+def _mean_cosine(unit_rows: Tensor, references: Tensor) -> Tensor | None:
+    """Return the mean over the rows whose reference is a unit vector and not zero, or None without such a row."""
+    num_rows = (references.norm(dim=1) > 0.5).sum()
+    return (unit_rows * references).sum() / num_rows if num_rows else None
+
+
+L1 = Metric(name="l1", statistic=_mean_row, distance=_mean_absolute_difference, log_scale=True)
+"""The paper's mean absolute difference: `mean(abs(x - m))`."""
+
+L2 = Metric(name="l2", statistic=_mean_row, distance=_normalized_l2_distance)
+"""The paper's normalized Euclidean distance, here as `norm(x / norm(x) - m / norm(m))`."""
+
+SIGN_FLIPS = Metric(name="sign_flips", statistic=_mean_row, distance=_sign_flip_ratio, min_iqr=0.05)
+"""The paper's sign flip ratio: `mean(x * m < 0)`."""
+
+SLICED_WASSERSTEIN = Metric(
+    name="sliced_wasserstein",
+    statistic=_projected_deciles,
+    distance=_mean_absolute_difference,
+    log_scale=True,
+)
+"""The paper's sliced Wasserstein distance, here as `mean(abs(q - EMA(q)))`.
+
+q holds the deciles of the rows along 8 fixed random directions.
+"""
+
+NORM = Metric(name="norm", statistic=_root_mean_square, log_scale=True)
+"""Our own: the root mean square of the rows."""
+
+PEAK = Metric(name="peak", statistic=_peak, log_scale=True, min_iqr=0.5)
+"""Our own: the largest absolute value. It reads all rows, so that no huge row hides outside the sample."""
+
+MIN_ROW_STD = Metric(
+    name="min_row_std",
+    statistic=_min_row_std,
+    directions=("forward",),
+    log_scale=True,
+    has_upper_threshold=False,
+    min_iqr=0.25,
+)
+"""Our own: the smallest standard deviation within one row, over all rows of an activation.
+
+The next stage's norm layer turns a flat row into a huge gradient, for which that stage would be flagged. The metric
+skips activations without negative values, because a ReLU can zero a row.
+"""
+
+COHERENCE = Metric(
+    name="coherence",
+    statistic=_coherence,
+    directions=("backward",),
+    log_scale=True,
+    has_upper_threshold=False,
+    margin_scale=0.75,
+)
+"""Our own: the root mean square of the cosines between different rows of a gradient.
+
+The rows of a true gradient share a few directions. Noise lowers the coherence. A high value is no
+outlier, because repetitive text has one too.
+"""
+
+INPUT_COSINE = Metric(
+    name="input_cosine", statistic=_input_cosine, extras=("stage_input",), min_iqr=0.04, margin_scale=0.5
+)
+"""Our own: the mean cosine between the centered rows that a stage has received and those that it sends.
+
+A transformer's stage only adds to the residual stream, so the two resemble each other, in both passes. The cosine is
+about 0 for noise or for the tensor of another batch, and negative for a negated tensor. It needs `stage_input`, the
+tensor that the sender has received in this pass, with the same shape.
+"""
+
+TOKEN_COSINE = Metric(
+    name="token_cosine",
+    statistic=_unit_rows_by_token,
+    distance=_token_cosine,
+    directions=("forward",),
+    extras=("token_ids",),
+    min_iqr=0.08,
+    margin_scale=0.5,
+)
+"""Our own, for the first stage: the mean cosine between each token's activation and an EMA for the same token id.
+
+After a few layers, an activation still depends mostly on its own token. It needs `token_ids`, shape `[*batch]`.
+"""
+
+TARGET_COSINE = Metric(
+    name="target_cosine",
+    statistic=_target_cosine,
+    directions=("backward",),
+    extras=("target_embeddings",),
+    min_iqr=0.04,
+    margin_scale=0.5,
+)
+"""Our own, for the last stage: the mean cosine between the negative gradient and the head's row of each target.
+
+The cross-entropy pulls each activation toward that row, and the residual stream carries a part of the pull back through
+the stage. It needs `target_embeddings`, which is `lm_head.weight[targets]`, with zeros where there is no target.
+"""
+
+PAPER_METRICS = (L1, L2, SIGN_FLIPS, SLICED_WASSERSTEIN)
+"""The four distances of the paper."""
+
+DEFAULT_METRICS = (*PAPER_METRICS, NORM, PEAK, MIN_ROW_STD, COHERENCE, INPUT_COSINE, TOKEN_COSINE, TARGET_COSINE)
+"""The paper's distances and our own metrics."""

@@ -1,0 +1,170 @@
+"""The formulas of the metrics and thresholds, and the lie that each of our own metrics is for."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import Tensor
+
+from sentinel_detector import DEFAULT_METRICS, PAPER_METRICS, Detector, Metric, metrics
+from sentinel_detector.baseline import compute_thresholds
+from tests.unit.detector.support import SHAPE, WARMUP, honest, send
+
+PLAIN = Metric(name="plain", statistic=lambda sample: sample.mean[0], min_iqr=0.5)
+QUARTILES_1_AND_2 = [1.0] * 50 + [2.0] * 50
+
+
+def test_the_distances_of_the_paper() -> None:
+    detector = Detector()
+    send(detector, torch.tensor([[1.0, 1.0, 1.0, 1.0]]))
+    values = send(detector, torch.tensor([[1.0, 3.0, 2.0, -2.0], [3.0, 1.0, 2.0, -2.0]])).metrics
+    assert values["l1"] == pytest.approx((1 + 1 + 1 + 3) / 4)
+    assert values["l2"] == pytest.approx(1)
+    assert values["sign_flips"] == 0.25
+
+
+def test_the_sliced_wasserstein_distance_sees_a_spread_that_the_mean_hides() -> None:
+    rows = torch.randn(16, 8)
+    tensor = torch.cat([rows, -rows])
+    distances = []
+    for changed in (tensor.flip(0), 2 * tensor, 3 * tensor):
+        detector = Detector()
+        send(detector, tensor)
+        values = send(detector, changed).metrics
+        assert values["l1"] == pytest.approx(0)
+        distances.append(values["sliced_wasserstein"])
+    assert distances[1] > 0.1
+    assert distances == pytest.approx([0, distances[1], 2 * distances[1]])
+
+
+def test_padding_and_the_size_of_outlier_tokens_change_no_norm() -> None:
+    rows = honest((20, 32))
+    with_outlier = [torch.cat([rows, scale * rows[:1]]) for scale in (100, 1000)]
+    tensors = [*with_outlier, torch.cat([with_outlier[0], torch.zeros(50, 32)])]
+    norms = [send(Detector(), tensor).metrics["norm"] for tensor in tensors]
+    assert norms == pytest.approx([norms[0]] * 3)
+
+
+@pytest.mark.parametrize(
+    ("window", "peer_median", "expected"),
+    [
+        (QUARTILES_1_AND_2, None, (-3, 6)),
+        ([1.0] * 100, None, (-1, 3)),
+        ([*QUARTILES_1_AND_2[:-1], 6.0], None, (-3, 6)),
+        ([*QUARTILES_1_AND_2[:-2], 6.0, 6.0], None, (-5, 8)),
+        ([-3.0, -3.0, *QUARTILES_1_AND_2[2:]], None, (-5, 8)),
+        ([*QUARTILES_1_AND_2[:-2], 99.0, 99.0], None, (-11, 14)),
+        (QUARTILES_1_AND_2, 1.5, (-3, 6)),
+        (QUARTILES_1_AND_2, 10.0, (-3, 14)),
+        (QUARTILES_1_AND_2, -10.0, (-14, 6)),
+    ],
+    ids=["tukey", "no range", "1 %", "upper tail", "lower tail", "limit", "peers", "high peers", "low peers"],
+)
+def test_thresholds(window: list[float], peer_median: float | None, expected: tuple[float, float]) -> None:
+    assert compute_thresholds(window, PLAIN, iqr_multiplier=4, peer_median=peer_median) == expected
+
+
+def test_a_log_scale_gives_relative_thresholds() -> None:
+    size = replace(PLAIN, log_scale=True, margin_scale=0.5)
+    window = [math.exp(value) for value in QUARTILES_1_AND_2]
+    thresholds = compute_thresholds(window, size, iqr_multiplier=4, peer_median=math.exp(3))
+    assert thresholds == pytest.approx((math.exp(-1), math.exp(5)))
+
+
+Draw = Callable[[], tuple[Tensor, dict[str, Tensor]]]
+"""Returns an honest tensor, and its extras."""
+
+TABLE = torch.randn(10, SHAPE[-1], generator=torch.Generator().manual_seed(0))
+
+
+def draw_plain() -> tuple[Tensor, dict[str, Tensor]]:
+    return honest((64, 16, 32)), {}
+
+
+def draw_low_rank() -> tuple[Tensor, dict[str, Tensor]]:
+    return torch.randn(*SHAPE[:-1], 2) @ TABLE[:2], {}
+
+
+def draw_residual() -> tuple[Tensor, dict[str, Tensor]]:
+    stage_input = honest((16, 16, 32))
+    return stage_input + 0.5 * torch.randn_like(stage_input), {"stage_input": stage_input}
+
+
+def draw_embedded() -> tuple[Tensor, dict[str, Tensor]]:
+    ids = torch.randint(len(TABLE), (16, 16))
+    return TABLE[ids] + 0.5 * honest((16, 16, 32)), {"token_ids": ids + 100_000}
+
+
+def draw_pulled() -> tuple[Tensor, dict[str, Tensor]]:
+    embeddings = TABLE[torch.randint(len(TABLE), (16, 16))]
+    return torch.randn_like(embeddings) - embeddings, {"target_embeddings": embeddings}
+
+
+def fill_one_row(tensor: Tensor, value: float) -> Tensor:
+    tensor[0, 0] = value
+    return tensor
+
+
+@pytest.mark.parametrize(
+    ("metric", "direction", "draw", "falsify"),
+    [
+        (metrics.PEAK, "forward", draw_plain, lambda tensor: fill_one_row(tensor, 1e6)),
+        (metrics.MIN_ROW_STD, "forward", draw_plain, lambda tensor: fill_one_row(tensor, 0)),
+        (metrics.MIN_ROW_STD, "forward", draw_plain, lambda tensor: fill_one_row(tensor, 1)),
+        (metrics.NORM, "backward", draw_plain, lambda tensor: tensor / 300),
+        (metrics.NORM, "forward", draw_plain, lambda tensor: 2 * tensor),
+        (metrics.COHERENCE, "backward", draw_low_rank, lambda tensor: tensor.std() * torch.randn_like(tensor)),
+        (metrics.INPUT_COSINE, "forward", draw_residual, lambda tensor: tensor.roll(1, 0)),
+        (metrics.INPUT_COSINE, "backward", draw_residual, lambda tensor: tensor * (torch.rand(16, 16, 1) < 0.3)),
+        (metrics.TOKEN_COSINE, "forward", draw_embedded, lambda tensor: tensor.roll(1, 0)),
+        (metrics.TARGET_COSINE, "backward", draw_pulled, lambda tensor: tensor.roll(1, 0)),
+    ],
+    ids=lambda value: value.name if isinstance(value, Metric) else "",
+)
+def test_our_metric_finds_its_lie(metric: Metric, direction: str, draw: Draw, falsify: Callable) -> None:
+    assert metric in DEFAULT_METRICS
+    detector = Detector(metrics=[metric], warmup=WARMUP, seed=0)
+    for _ in range(WARMUP + 10):
+        tensor, extras = draw()
+        assert not send(detector, tensor, direction=direction, **extras).is_flagged
+
+    tensor, extras = draw()
+    assert send(detector, falsify(tensor), direction=direction, **extras).reason.startswith(metric.name)
+
+
+def test_a_gradient_of_repetitive_text_is_not_flagged_for_its_coherence() -> None:
+    detector = Detector(metrics=[metrics.COHERENCE], warmup=WARMUP)
+    for _ in range(WARMUP):
+        send(detector, torch.randn(SHAPE), direction="backward")
+    assert send(detector, draw_low_rank()[0], direction="backward").status == "passed"
+
+
+def test_a_metric_applies_only_in_its_direction_and_with_its_extras() -> None:
+    detector = Detector()
+    send(detector, honest())
+    paper_names = {metric.name for metric in PAPER_METRICS}
+    assert set(send(detector, honest()).metrics) == {*paper_names, "norm", "peak", "min_row_std"}
+
+
+def test_a_relu_may_zero_a_row() -> None:
+    detector = Detector(warmup=WARMUP)
+    for _ in range(WARMUP):
+        send(detector, honest().relu())
+    assert send(detector, fill_one_row(honest().relu(), 0)).status == "passed"
+
+
+def test_a_plug_in_gets_its_extras_and_an_ema_of_its_statistic() -> None:
+    drift = Metric(
+        name="drift",
+        statistic=lambda sample: (sample.rows[:, 0] - sample.extras["offsets"]).abs().max(),
+        distance=lambda new, ema: new - ema,
+        extras=("offsets",),
+    )
+    detector = Detector(metrics=[drift], max_rows=4, betas=(0.5, 0.5))
+    offsets = torch.arange(100.0)
+    results = [send(detector, offsets[:, None] + shift, offsets=offsets) for shift in (1, 3, 7)]
+    assert [result.metrics for result in results] == [{}, {"drift": 2}, {"drift": 5}]
