@@ -23,7 +23,7 @@ class TrainedRound:
         checkpoints: The state of each stage.
         merged: The merged update of each stage.
         updates: For each replica, the result of `join_stage_updates` without its gradient.
-        left_out: See `Merge.left_out`. Only local steps leave updates out, and they have a single stage.
+        left_out: See `Merge.left_out`.
     """
 
     checkpoints: Sequence[Checkpoint]
@@ -63,9 +63,7 @@ def train_round(
         joined.append(replace(join_stage_updates(updates), gradient=None))
 
     steps = range(position, position + sum(update.num_steps for update in joined))
-    merges = [
-        merge_round(model, checkpoint, own, config=config, steps=steps, common_rows=common_rows, start_rows=start_rows)
-        for model, checkpoint, own in zip(stages, checkpoints, contributions, strict=True)
-    ]
-    states, merged = [merge.state for merge in merges], [merge.update for merge in merges]
-    return TrainedRound(states, merged, joined, left_out=merges[0].left_out)
+    merge = merge_round(
+        stages, checkpoints, contributions, config=config, steps=steps, common_rows=common_rows, start_rows=start_rows
+    )
+    return TrainedRound(merge.states, merge.updates, joined, left_out=merge.left_out)

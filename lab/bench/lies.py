@@ -86,16 +86,16 @@ class Swarm:
         torch.manual_seed(0)
         common_rows = self.corpus.train if check_loss else None
         first = min(attack.rounds, default=0)
-        state = self.honest[first - 1].state if first else self.start
+        state = self.honest[first - 1].states[0] if first else self.start
         for index in range(first, ROUNDS):
             contributions = self._train_replicas(state)
             if index in attack.rounds:
                 contributions = Cheats(self, attack, state, honest=contributions, index=index).falsify()
             steps = range(index * ROUND_STEPS, (index + 1) * ROUND_STEPS)
             merge = merge_round(
-                self.model, state, contributions, config=self.config, steps=steps, common_rows=common_rows
+                [self.model], [state], [contributions], config=self.config, steps=steps, common_rows=common_rows
             )
-            state = merge.state
+            state = merge.states[0]
             yield merge
 
     def _train_replicas(self, state: Checkpoint) -> list[Contribution]:
@@ -194,7 +194,9 @@ def fine_tune(pretrained: Swarm) -> Swarm:
     from transformers import LlamaForCausalLM
 
     base: Any = LlamaForCausalLM(get_meta_model(MODEL).config)
-    base.load_state_dict({spec.name: spec.view(pretrained.honest[-1].state.weights) for spec in pretrained.model.specs})
+    base.load_state_dict(
+        {spec.name: spec.view(pretrained.honest[-1].states[0].weights) for spec in pretrained.model.specs}
+    )
     with tempfile.TemporaryDirectory() as folder:
         base.save_pretrained(folder)
         section, _ = resolve_model(ModelSection(name=folder, method="lora", lora_rank=4, seq_len=MODEL.seq_len))
@@ -207,7 +209,7 @@ def fine_tune(pretrained: Swarm) -> Swarm:
 
 def report_honest(name: str, swarm: Swarm) -> None:
     """Print the losses of an honest run, and how many updates it has left out."""
-    losses = [swarm.validation_loss(state) for state in (swarm.start, *(merge.state for merge in swarm.honest))]
+    losses = [swarm.validation_loss(state) for state in (swarm.start, *(merge.states[0] for merge in swarm.honest))]
     num_falls = sum(after < before for before, after in pairwise(losses))
     left_out = [len(merge.left_out) for merge in swarm.honest]
     print(
@@ -220,7 +222,7 @@ def report_honest(name: str, swarm: Swarm) -> None:
 def report_attack(swarm: Swarm, attack: Attack, *, check_loss: bool = True) -> None:
     """Print the rise of the final validation loss over that of the honest run."""
     merges = list(swarm.train(attack, check_loss=check_loss))
-    rise = swarm.validation_loss(merges[-1].state) - swarm.validation_loss(swarm.honest[-1].state)
+    rise = swarm.validation_loss(merges[-1].states[0]) - swarm.validation_loss(swarm.honest[-1].states[0])
     num_lies = sum(index < attack.num_cheats for merge in merges[: len(attack.rounds)] for index in merge.left_out)
     num_honest = sum(len(merge.left_out) for merge in merges) - num_lies
     print(

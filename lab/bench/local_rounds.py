@@ -90,8 +90,10 @@ class Job:
                 for batch, update in zip(batches, updates, strict=True)
             ]
             done = range(position, sum(cursors))
-            merge = merge_round(self.model, state, contributions, config=self.config, steps=done, common_rows=None)
-            state = merge.state
+            merge = merge_round(
+                [self.model], [state], [contributions], config=self.config, steps=done, common_rows=None
+            )
+            state = merge.states[0]
             print(f"Seed {self.spec.seed}: {index + 1} of {ROUNDS} rounds are trained.", flush=True)
         if file:
             torch.save(rounds, file)

@@ -226,35 +226,31 @@ class DeviceTrainer:
         config = self.config
         start = self.state.replica_steps
         steps = range(start, min(start + config.replicas * config.local_steps, config.steps))
-        checkpoints = []
-        merged = []
-        left_out: Sequence[int] = ()
-        clears_momentum = False
-        for model, checkpoint in zip(self.stages, self.state.checkpoints, strict=True):
-            updates = [replica[model.stage].to(self._optimizer_device) for replica in gradients]
-            if self._spec.num_merges == 0:  # One replica without local steps applies its gradient as it is.
-                checkpoints.append(apply_gradient(model, checkpoint, updates[0], config=config, position=start))
-                continue
-            contributions = []
-            for batch, update in zip(batches, updates, strict=True):
-                contributions.append(Contribution.for_batch(batch, update, config))
-            rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
-            merge = merge_round(
-                model,
-                checkpoint,
-                contributions,
-                config=config,
-                steps=steps,
-                common_rows=rows,
-                start_rows=self.start_rows or 0,
-            )
-            checkpoints.append(merge.state)
-            merged.append(merge.update)
-            left_out = merge.left_out  # Only local steps leave updates out, and they have a single stage.
-            clears_momentum = merge.clears_momentum
-        digest_merged = partial(_digest_merged, merged, clears_momentum=clears_momentum)
-        self.state = TrainedState(checkpoints, steps.stop, digest_merged)
-        return left_out
+        if self._spec.num_merges == 0:  # One replica without local steps applies its gradient as it is.
+            checkpoints = []
+            for model, checkpoint, gradient in zip(self.stages, self.state.checkpoints, gradients[0], strict=True):
+                on_device = gradient.to(self._optimizer_device)
+                checkpoints.append(apply_gradient(model, checkpoint, on_device, config=config, position=start))
+            self.state = TrainedState(checkpoints, steps.stop)
+            return ()
+
+        contributions: list[list[Contribution]] = [[] for _ in self.stages]
+        for batch, replica in zip(batches, gradients, strict=True):
+            for own, gradient in zip(contributions, replica, strict=True):
+                own.append(Contribution.for_batch(batch, gradient.to(self._optimizer_device), config))
+        rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
+        merge = merge_round(
+            self.stages,
+            self.state.checkpoints,
+            contributions,
+            config=config,
+            steps=steps,
+            common_rows=rows,
+            start_rows=self.start_rows or 0,
+        )
+        digest_merged = partial(_digest_merged, merge.updates, clears_momentum=merge.clears_momentum)
+        self.state = TrainedState(merge.states, steps.stop, digest_merged)
+        return merge.left_out
 
 
 def _digest_merged(merged: StageGradients, *, clears_momentum: bool) -> list[str]:

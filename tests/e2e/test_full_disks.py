@@ -128,8 +128,8 @@ def train_honestly(spec: JobSpec, records: list[RoundRecord]) -> Checkpoint:
         if contributions:
             covered = range(plan.recorded_steps, sum(record.cursors))
             state = merge_round(
-                native, state, contributions, config=config, steps=covered, common_rows=corpus.train
-            ).state
+                [native], [state], [contributions], config=config, steps=covered, common_rows=corpus.train
+            ).states[0]
     return state
 
 

@@ -278,21 +278,22 @@ class SwarmRound(Round["SwarmTracker"]):
         weight_digests = []
         update_digests = []
         left_out = []
+        # The loss check needs the whole model, but on a network, a job with local steps has only one stage.
         for model in self._context.stages:
             with device:
                 merge = merge_round(
-                    model,
-                    checkpoints.load_stage(snapshot, model),
-                    [tracker.contributions[model.stage] for tracker in paid],
+                    [model],
+                    [checkpoints.load_stage(snapshot, model)],
+                    [[tracker.contributions[model.stage] for tracker in paid]],
                     config=config,
                     steps=steps,
                     # Without a process, the loss is not checked. The record then ends the job, and must still pay.
                     common_rows=self._context.corpus.train if self.can_compute else None,
                     start_rows=start_rows,
                 )
-            state_digests.append(checkpoints.write_blob(*merge.state.to_parts()))
-            weight_digests.append(merge.state.digest_weights())
-            blob = encode_merged(merge.update, clears_momentum=merge.clears_momentum)
+            state_digests.append(checkpoints.write_blob(*merge.states[0].to_parts()))
+            weight_digests.append(merge.states[0].digest_weights())
+            blob = encode_merged(merge.updates[0], clears_momentum=merge.clears_momentum)
             update_digests.append(checkpoints.write_blob(blob))
             left_out += [paid[index].replica for index in merge.left_out]
             del merge, blob  # Only one stage is in memory at a time.

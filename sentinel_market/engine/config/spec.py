@@ -529,10 +529,10 @@ class TrainSpec:
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         if training.optimizer == "muon" and not training.has_local_steps:
-            problems.append("optimizer is muon; that needs --stages 1 and --local-steps 2 or more")
+            problems.append("optimizer is muon; that needs --local-steps 2 or more")
         # Signs can make a gradient 16 times as long, so no validity rule could hold it to its clipping bound.
         if training.bits == 1 and not training.has_local_steps:
-            problems.append("bits is 1; that needs --stages 1 and --local-steps 2 or more")
+            problems.append("bits is 1; that needs --local-steps 2 or more")
         problems += self._local_steps_contradictions()
         if self.compute_class.needs_fp32 and training.precision == "bf16":
             problems.append(f"the compute class {self.compute_class} has no bf16; use --precision fp32")
@@ -549,7 +549,6 @@ class TrainSpec:
             return []
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {
-            "--stages 1": self.parallelism.stages == 1,
             "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,
             f"a smaller --batch-size, since this one allows {most}": local_steps <= most,
         }

@@ -71,6 +71,7 @@ class InnerOptimizer:
     Args:
         parameters: The tensors that get the gradients.
         weights: The tensors that hold the first weights, if the parameters do not. The state is on the same device.
+        num_stages: The stages of the pipeline, which share `max_grad_norm` equally.
     """
 
     def __init__(
@@ -78,8 +79,11 @@ class InnerOptimizer:
         parameters: dict[ParameterSpec, Tensor],
         config: TrainingConfig,
         weights: dict[ParameterSpec, Tensor] | None = None,
+        *,
+        num_stages: int = 1,
     ) -> None:
         self._parameters = parameters
+        self._num_stages = num_stages
         self._config = config
         self._num_steps = 0
         self._lr = 0.0
@@ -139,7 +143,7 @@ class InnerOptimizer:
                 parameter.grad = None
         squares = [(part * part).sum() for parts in gradients.values() for part in parts]
         norm = math.sqrt(math.fsum(map(float, squares)))
-        factor = clipping_factor(norm, self._config.clipping_bound(len(self._groups)))
+        factor = clipping_factor(norm, self._config.clipping_bound(self._num_stages * len(self._groups)))
         for chunk in chunks:
             if chunk.spec in gradients:
                 # The norm differs between replicas and between rounds, so their rounding errors are independent.

@@ -232,7 +232,7 @@ class StageModel(nn.Module, Stage):
 
     def _start_local_step(self, lr: float, config: TrainingConfig) -> InnerOptimizer:
         if self._inner_optimizer is None:
-            self._inner_optimizer = InnerOptimizer(self._trained, config, self._weights)
+            self._inner_optimizer = InnerOptimizer(self._trained, config, self._weights, num_stages=self.num_stages)
             self._weights = self._trained  # The optimizer has its own copy, so this frees a loaded vector.
         self._inner_optimizer.start_step(lr)
         return self._inner_optimizer
@@ -244,7 +244,8 @@ class StageModel(nn.Module, Stage):
         A streamed stage can only add them in that order, and both kinds of stage must give the same bits.
         """
         embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
-        if not config.has_local_steps or self.section.is_lora or embedding.weight is not head.weight:
+        is_frozen = self.section.is_lora or self.num_stages > 1  # See `layout.has_frozen_embedding`.
+        if not config.has_local_steps or is_frozen or embedding.weight is not head.weight:
             return nullcontext()
 
         def defer(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:

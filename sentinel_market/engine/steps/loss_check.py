@@ -32,23 +32,24 @@ ReadRow = Callable[[int], tuple[Tensor, Tensor]]
 
 
 def make_loss_check(
-    model: Stage,
-    weights: Tensor,
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
     updates: Sequence[tuple[int, ReadRow]],
     *,
     common_rows: Sequences,
     seed: str,
     config: TrainingConfig,
-) -> Callable[[Tensor], float]:
+) -> Callable[[Sequence[Tensor]], float]:
     """Return a function that measures by how many nats the loss of new weights exceeds the loss of `weights`.
 
     Half of the rows are drawn from the round's updates. A worker that is alone in a round can fit a false update to
     those few rows. So the other half is drawn from `common_rows`, and a lower loss on the first half does not count.
 
     Args:
-        updates: For each update, the number of its steps, and the reader of its rows.
+        weights: The trained weights of each stage: fp32, shape [N].
+        updates: For each replica, the number of its steps, and the reader of its rows.
     """
-    half = loss_check_rows(model.section.seq_len) // 2
+    half = loss_check_rows(stages[0].section.seq_len) // 2
     num_rows = sum(steps for steps, _ in updates) * config.batch_size
     drawn = _draw(seed, half, num_rows)
     rows = []
@@ -61,12 +62,12 @@ def make_loss_check(
     own_rows = Sequences(torch.stack(tokens), torch.stack(targets))
     own_indices = list(range(len(rows)))
     common_indices = _draw(f"{seed}/common", half, len(common_rows))
-    own_before = _measure_loss(model, config, own_rows, own_indices, weights)
-    common_before = _measure_loss(model, config, common_rows, common_indices, weights)
+    own_before = _measure_loss(stages, config, own_rows, own_indices, weights)
+    common_before = _measure_loss(stages, config, common_rows, common_indices, weights)
 
-    def measure_rise(new_weights: Tensor) -> float:
-        own_after = _measure_loss(model, config, own_rows, own_indices, new_weights)
-        common_after = _measure_loss(model, config, common_rows, common_indices, new_weights)
+    def measure_rise(new_weights: Sequence[Tensor]) -> float:
+        own_after = _measure_loss(stages, config, own_rows, own_indices, new_weights)
+        common_after = _measure_loss(stages, config, common_rows, common_indices, new_weights)
         own_rise = max(0, own_after - own_before)
         return (own_rise + common_after - common_before) / 2
 
@@ -74,13 +75,13 @@ def make_loss_check(
 
 
 def _measure_loss(
-    model: Stage, config: TrainingConfig, sequences: Sequences, rows: list[int], weights: Tensor
+    stages: Sequence[Stage], config: TrainingConfig, sequences: Sequences, rows: list[int], weights: Sequence[Tensor]
 ) -> float:
     """Return the mean loss of these rows in nats. NaN becomes Inf, which exceeds every limit."""
     # A microbatch must fit in the memory that is planned for a step.
     batch = make_batch(sequences, rows, min(config.microbatch_size, config.batch_size))
     try:
-        return evaluate([model], [weights], batch, config=config).loss
+        return evaluate(stages, weights, batch, config=config).loss
     except NonFiniteError:
         return math.inf
 

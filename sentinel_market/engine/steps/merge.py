@@ -76,39 +76,47 @@ class Contribution:
 
 @dataclass(frozen=True)
 class Merge:
-    """The result of a round in one stage.
+    """The result of a round.
 
     Attributes:
-        update: The merged update, with which `apply_merged` gives `state`.
-        left_out: The indices of the contributions that count as zero. The first has raised the loss most.
+        updates: The merged update of each stage, with which `apply_merged` gives its state.
+        states: The state of each stage.
+        left_out: The indices of the replicas that count as zero in all stages. The first has raised the loss most.
         clears_momentum: Whether the outer momentum has failed the loss check. `apply_merged` needs this too.
     """
 
-    update: QuantizedGradient
-    state: Checkpoint
+    updates: Sequence[QuantizedGradient]
+    states: Sequence[Checkpoint]
     left_out: Sequence[int] = ()
     clears_momentum: bool = False
 
+    @property
+    def weights(self) -> list[Tensor]:
+        """The new weights of each stage."""
+        return [state.weights for state in self.states]
+
 
 def merge_round(
-    model: Stage,
-    checkpoint: Checkpoint,
-    contributions: Sequence[Contribution],
+    stages: Sequence[Stage],
+    checkpoints: Sequence[Checkpoint],
+    contributions: Sequence[Sequence[Contribution]],
     *,
     config: TrainingConfig,
     steps: range,
     common_rows: Sequences | None,
     start_rows: int = 0,
 ) -> Merge:
-    """Merge a stage's updates, in the order of their replicas, and take the optimizer step.
+    """Merge the updates of each stage by themselves, in the order of their replicas, and take the optimizer step.
 
-    With local steps, the loss check evaluates the model twice, and runs the row check once. If the merge fails it,
-    and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
-    updates. With R updates, that takes about 2 log2(R) more trials if one is harmful, and up to about 2 R.
-    Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept updates, unless those
+    With local steps, the loss check evaluates the whole model twice, and runs the row check once. If the merge fails
+    it, and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
+    whole replicas. With R replicas, that takes about 2 log2(R) more trials if one is harmful, and up to about 2 R.
+    Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept replicas, unless those
     have under half of the steps.
 
     Args:
+        stages: All stages of the model. Without a loss check, any of them can be merged alone.
+        contributions: For each stage, the contribution of each replica.
         steps: As in `apply_merged`.
         common_rows: `Corpus.train`, the training rows that every machine has. With None, the loss is not checked.
         start_rows: `measure_gradient_rows` of the run's first weights. With 0, the rows are not checked.
@@ -117,43 +125,51 @@ def merge_round(
         NonFiniteError: The mean or the state overflows.
         DiskError: The disk is full or broken.
     """
-    paddings = model.paddings
-    update = merge_updates(contributions, config, model.size, paddings=paddings, device=checkpoint.weights.device)
-    state = apply_merged(model, checkpoint, update, config=config, steps=steps)
+
+    def merge_only(kept: frozenset[int] | None, *, clears_momentum: bool, scale: float = 1.0) -> Merge:
+        updates = []
+        states = []
+        for model, checkpoint, own in zip(stages, checkpoints, contributions, strict=True):
+            device = checkpoint.weights.device
+            update = merge_updates(
+                own, config, model.size, paddings=model.paddings, kept=kept, scale=scale, device=device
+            )
+            state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
+            updates.append(update)
+            states.append(state)
+        return Merge(updates, states, clears_momentum=clears_momentum)
+
+    merge = merge_only(None, clears_momentum=False)
     if not config.has_local_steps or common_rows is None:
-        return Merge(update, state)
+        return merge
 
     # A worker cannot fit a false update to the drawn rows, because changing the update changes the seed.
-    seed = digest_tensors(update.to_tensors())
-    own_rows = _list_row_readers(contributions)
+    seed = "".join(digest_tensors(update.to_tensors()) for update in merge.updates)
+    replicas = contributions[0]  # All stages of a replica have the same steps and rows.
+    old_weights = [checkpoint.weights for checkpoint in checkpoints]
     measure_rise = make_loss_check(
-        model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config
+        stages, old_weights, _list_row_readers(replicas), common_rows=common_rows, seed=seed, config=config
     )
 
-    def measure(weights: Tensor) -> float:
+    def measure(weights: Sequence[Tensor]) -> float:
         """Return the rise of the loss, or Inf if only the row check fails."""
         rise = measure_rise(weights)
         if rise < LOSS_FENCE and start_rows:
-            num_rows = measure_gradient_rows([model], [weights], common_rows, config=config)
+            num_rows = measure_gradient_rows(stages, weights, common_rows, config=config)
             if has_lost_rows(num_rows, start_rows):
                 return math.inf
         return rise
 
-    if measure(state.weights) < LOSS_FENCE:
-        return Merge(update, state)
-    del state, update  # The search below needs their memory.
-
-    def merge_only(kept: frozenset[int], *, clears_momentum: bool, scale: float = 1.0) -> Merge:
-        update = merge_updates(contributions, config, model.size, paddings=paddings, kept=kept, scale=scale)
-        state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
-        return Merge(update, state, clears_momentum=clears_momentum)
+    if measure(merge.weights) < LOSS_FENCE:
+        return merge
+    del merge  # The search below needs its memory.
 
     @cache
     def measure_only(kept: frozenset[int], *, clears_momentum: bool) -> float:
-        weights = merge_only(kept, clears_momentum=clears_momentum).state.weights
+        weights = merge_only(kept, clears_momentum=clears_momentum).weights
         return measure(weights)
 
-    order = _shuffle_indices(len(contributions), seed)
+    order = _shuffle_indices(len(replicas), seed)
     all_updates = frozenset(order)
     # The momentum moves the weights even without any update, so leaving out updates cannot stop its harm.
     clears_momentum = measure_only(frozenset(), clears_momentum=False) >= LOSS_FENCE
@@ -163,16 +179,15 @@ def merge_round(
     kept = all_updates.difference(left_out)
 
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
-    if _has_most_steps(left_out, contributions):
+    if _has_most_steps(left_out, replicas):
         rise_to_beat = 0.0  # Leaving out most steps counts towards damage, so any fall of the loss is better.
     else:
         rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
     shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
-    if measure(shorter.state.weights) < rise_to_beat:
+    if measure(shorter.weights) < rise_to_beat:
         return shorter
     del shorter
-    merge = merge_only(kept, clears_momentum=clears_momentum)
-    return replace(merge, left_out=left_out)
+    return replace(merge_only(kept, clears_momentum=clears_momentum), left_out=left_out)
 
 
 def _has_most_steps(indices: Sequence[int], contributions: Sequence[Contribution]) -> bool:

@@ -139,7 +139,8 @@ class Stage(StageLayout, ABC):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         """Take a step of the `InnerOptimizer`, which `load_weights` resets, and return the gradient's norm.
 
-        The stage must be the whole model, on one device. A streamed stage runs most of its backward pass only now.
+        The stage must be on one device. One that streams its trained layers must be the whole model, and runs most
+        of its backward pass only now.
 
         Raises:
             NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.

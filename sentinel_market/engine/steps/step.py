@@ -49,7 +49,7 @@ class Update:
         gradient: After local steps, this is the pseudo-gradient. It is None if a pipeline stage has sent
             outputs, but has not completed its step.
         grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
-        step_losses: The mean loss of each of n local steps: fp32, shape [n].
+        step_losses: The mean loss of each of n local steps: fp32, shape [n]. All stages of a replica have the same.
         secret: A digest of the gradient before quantization. Only a machine that has computed the whole step knows it,
             so it must never be sent or logged. It is None unless it was asked for, and for a gradient of zeros.
     """
@@ -95,6 +95,8 @@ def compute_update(
 ) -> Update:
     """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
 
+    For local steps, the stage must be the whole model. `compute_pipeline_updates` runs them in several stages.
+
     Args:
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
@@ -104,40 +106,76 @@ def compute_update(
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
     """
-    model.load_weights(weights)
-    norms: list[float] = []
     if batch.local_steps is not None:
-        update, norms = _run_local_steps(model, batch.local_steps, config, after_local_step)
-        gradient = model.compute_pseudo_gradient(weights)
-        quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
-    else:
-        outputs = _run_loaded(model, batch, config, link)
-        gradient = model.compute_gradient(config)
-        update = Update(outputs, gradient=None, grad_norm=model.grad_norm)
-        quantized = quantize_gradient(gradient, config.bits)
+        [update] = _compute_local_updates(
+            [model], [weights], batch.local_steps, config=config, after_step=after_local_step, with_secret=with_secret
+        )
+        return update
 
+    model.load_weights(weights)
+    outputs = _run_loaded(model, batch, config, link)
+    gradient = model.compute_gradient(config)
+    quantized = quantize_gradient(gradient, config.bits)
+    secret = _compute_secret(gradient, quantized) if with_secret else None
+    return Update(outputs, quantized, grad_norm=model.grad_norm, secret=secret)
+
+
+def _compute_secret(gradient: Tensor, quantized: QuantizedGradient) -> bytes | None:
     # There is no secret if anybody could compute the digest from the update. That is the case for a gradient of
     # 32 bits, which has no scales, and for a gradient of zeros, whose scales are all zero.
-    has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
-    secret = digest_block_sums(gradient) if has_secret else None
-    if secret and norms:
-        # At a small learning rate, the local weights move by so few codes that an update can reveal the exact
-        # pseudo-gradient. It doesn't reveal the norms of the steps' gradients.
-        secret = blake3.blake3(secret + struct.pack(f"<{len(norms)}d", *norms)).digest()
-    return replace(update, gradient=quantized, secret=secret)
+    has_secret = quantized.scales is not None and quantized.scales.any()
+    return digest_block_sums(gradient) if has_secret else None
 
 
-def _run_local_steps(
-    model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback
-) -> tuple[Update, list[float]]:
-    """Take the local steps, and return their update without its pseudo-gradient, and the norm of each gradient."""
-    losses, norms = [], []
+def _compute_local_updates(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    steps: LocalSteps,
+    *,
+    config: TrainingConfig,
+    after_step: StepCallback,
+    with_secret: bool = False,
+) -> list[Update]:
+    """Take one replica's local steps in all its stages, and return the update of each stage.
+
+    Each step drains the pipeline: no stage applies a step before all stages have finished its passes.
+    """
+    for model, stage_weights in zip(stages, weights, strict=True):
+        model.load_weights(stage_weights)
+    losses = []
+    norms_by_stage: list[list[float]] = [[] for _ in stages]
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
-        losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
-        norms.append(model.step_locally(lr, config))
+        losses.append(_run_all_stages(stages, batch, config))
+        for model, norms in zip(stages, norms_by_stage, strict=True):
+            norms.append(model.step_locally(lr, config))
         if after_step(losses[-1]):
             break
-    return Update((), None, grad_norm=fmean(norms), step_losses=torch.tensor(losses)), norms
+
+    updates = []
+    for model, stage_weights, norms in zip(stages, weights, norms_by_stage, strict=True):
+        gradient = model.compute_pseudo_gradient(stage_weights)
+        quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
+        secret = _compute_secret(gradient, quantized) if with_secret else None
+        if secret:
+            # At a small learning rate, the local weights move by so few codes that an update can reveal the exact
+            # pseudo-gradient. It doesn't reveal the norms of the steps' gradients.
+            secret = blake3.blake3(secret + struct.pack(f"<{len(norms)}d", *norms)).digest()
+        updates.append(Update((), quantized, grad_norm=fmean(norms), step_losses=torch.tensor(losses), secret=secret))
+    return updates
+
+
+def _run_all_stages(stages: Sequence[Stage], batch: Batch, config: TrainingConfig) -> float:
+    """Run a batch forward and backward through stages that have their weights loaded. Return its mean loss."""
+    stage_batches = [batch]
+    for model in stages[:-1]:
+        outputs = _run_loaded(model, stage_batches[-1], config, link=None)
+        stage_batches.append(with_activations(batch, _list_activations(outputs)))
+
+    outputs = _run_loaded(stages[-1], stage_batches.pop(), config, link=None)
+    loss = mean_loss(outputs)
+    for model in reversed(stages[:-1]):
+        outputs = _run_loaded(model, with_output_gradients(stage_batches.pop(), outputs), config, link=None)
+    return loss
 
 
 def compute_gradient(
@@ -198,6 +236,9 @@ def compute_pipeline_updates(
     after_local_step: StepCallback = lambda _: None,
 ) -> list[Update]:
     """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
+    if batch.local_steps is not None:
+        return _compute_local_updates(stages, weights, batch.local_steps, config=config, after_step=after_local_step)
+
     # First run forward to get the input of each stage.
     stage_batches = forward_pipeline(stages, weights, batch, config=config)
 
@@ -207,10 +248,7 @@ def compute_pipeline_updates(
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        update = compute_update(
-            model, weights[model.stage], stage_batch, config=config, after_local_step=after_local_step
-        )
-        updates.insert(0, update)
+        updates.insert(0, compute_update(model, weights[model.stage], stage_batch, config=config))
     return updates
 
 
@@ -239,7 +277,10 @@ def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: Traini
     Raises:
         NonFiniteError: An activation contains NaN or Inf.
     """
-    outputs = run_passes(model, weights, batch, config=config)
+    return _list_activations(run_passes(model, weights, batch, config=config))
+
+
+def _list_activations(outputs: Sequence[MicrobatchOutput]) -> list[Tensor]:
     return [output.activation for output in outputs if output.activation is not None]
 
 

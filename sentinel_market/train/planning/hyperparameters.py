@@ -130,7 +130,9 @@ def choose_optimizer(model: ModelSection, options: TrainOptions) -> Optimizer:
 
 def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
     """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
-    if workload.inner_optimizer != "muon" or workload.parallelism.stages > 1:
+    # By default, a pipeline trains as it would on a network, where it takes no local steps.
+    is_default_pipeline = workload.parallelism.stages > 1 and options.optimizer is None
+    if workload.inner_optimizer != "muon" or is_default_pipeline:
         return 1
     draft = plan_training(replace(workload, local_steps=2), data, options)  # 2 is the shortest round of local steps.
     step_tokens = draft.batch_size * workload.model.seq_len

@@ -540,11 +540,11 @@ def test_a_swarm_shows_its_steps_and_logs_its_rounds(
     assert find_changes(Path("model")) == []
 
 
-@pytest.mark.parametrize("local_steps", [soak(1), 2])
+@pytest.mark.parametrize(("local_steps", "stages"), [soak(1, 1), (2, 1), (2, 2)])
 def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
-    local_steps: int, monkeypatch: pytest.MonkeyPatch
+    local_steps: int, stages: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = {"replicas": 2, "local_steps": local_steps, "steps": 4 * local_steps, "batch_size": 1}
+    options = {"replicas": 2, "stages": stages, "local_steps": local_steps, "steps": 4 * local_steps, "batch_size": 1}
     whole = train(plan(**options), "whole")
 
     def stop_in_round_2(_: ProgressPrinter, progress: TrainProgress) -> None:
@@ -582,8 +582,7 @@ def test_one_replica_takes_adamw_at_any_length_and_on_any_devices() -> None:
         training = plan(lora_rank=None, **changes).spec.training
         return training.optimizer, training.local_steps
 
-    with pytest.raises(SpecError, match=r"muon.*--stages 1"):
-        choose(optimizer="muon", stages=2)
+    assert choose(optimizer="muon", stages=2) == choose(optimizer="muon")
     Path("base/model.safetensors").unlink()
     for steps in (149, 150, 5000):
         assert choose(steps=steps) == choose(steps=steps, device="cpu,cpu") == ("adamw", 1)

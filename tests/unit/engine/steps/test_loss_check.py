@@ -68,7 +68,7 @@ def merge(model: FirstWeightIsLoss, rises: list[float], *, velocity: float = 0.0
         contributions.append(Contribution(load, 50, read_row=LocalSteps(rows, rows, 0, 50).read_row))
     state = replace(Checkpoint.from_weights(torch.zeros(model.size)), first_moment=torch.full((model.size,), velocity))
     return merge_round(
-        model, state, contributions, config=CONFIG, steps=steps, common_rows=Sequences(COMMON_ROWS, COMMON_ROWS)
+        [model], [state], [contributions], config=CONFIG, steps=steps, common_rows=Sequences(COMMON_ROWS, COMMON_ROWS)
     )
 
 
@@ -80,8 +80,8 @@ def test_harmful_updates_count_as_zero_and_the_worst_comes_first(model: FirstWei
     result = merge(model, [1.0, -0.25, 3.0, 2.0])
 
     assert result.left_out == [2, 3, 0]
-    assert result.state.weights[0] == -0.25
-    assert result.state.first_moment[0] == 0.25
+    assert result.states[0].weights[0] == -0.25
+    assert result.states[0].first_moment[0] == 0.25
 
 
 @pytest.mark.parametrize(("harmful", "most_trials"), [([0], 12), ([21], 12), ([3, 30], 20), (range(32), 64)])
@@ -93,7 +93,7 @@ def test_harmful_updates_are_found_by_halving(
     result = merge(model, [0.25 + replica / 1024 if replica in harmful else -1 / 1024 for replica in range(32)])
 
     assert result.left_out == sorted(harmful, reverse=True)
-    assert result.state.weights[0] == -(32 - len(harmful)) / 1024
+    assert result.states[0].weights[0] == -(32 - len(harmful)) / 1024
     assert merges.call_count - 2 <= most_trials  # The first and the last merge are no trials.
 
 
@@ -112,15 +112,15 @@ def test_a_mean_that_overshoots_is_halved(
 ) -> None:
     result = merge(parabola, changes)
 
-    assert float(result.state.weights[0]) == pytest.approx(weight)
-    assert float(result.update.dequantize()[0]) == pytest.approx(-weight)
+    assert float(result.states[0].weights[0]) == pytest.approx(weight)
+    assert float(result.updates[0].dequantize()[0]) == pytest.approx(-weight)
     assert list(result.left_out) == left_out
 
 
 def test_a_lone_update_is_halved_even_if_the_momentum_alone_gains_more(parabola: FirstWeightIsLoss) -> None:
     result = merge(parabola, [1.0], velocity=-2.5, steps=range(100))
 
-    assert float(result.state.weights[0]) == pytest.approx(0.9 + 0.8)
+    assert float(result.states[0].weights[0]) == pytest.approx(0.9 + 0.8)
     assert not result.left_out
 
 
@@ -135,8 +135,8 @@ def test_an_update_that_gives_nan_is_the_worst(model: FirstWeightIsLoss) -> None
 def test_without_any_update_the_momentum_goes_on(model: FirstWeightIsLoss) -> None:
     result = merge(model, [1.0, 1.0], velocity=1.0, steps=range(100))
 
-    assert result.update.is_zero()
-    assert float(result.state.weights[0]) == pytest.approx(-0.36)
+    assert result.updates[0].is_zero()
+    assert float(result.states[0].weights[0]) == pytest.approx(-0.36)
 
 
 @pytest.mark.parametrize(("rises", "left_out"), [([1.0, -1.125], []), ([1.0, -0.125], [0])])
@@ -145,7 +145,7 @@ def test_a_momentum_that_fails_the_check_by_itself_is_cleared(
 ) -> None:
     result = merge(model, rises, velocity=-1.0, steps=range(100))
 
-    assert result.state.first_moment[0] == 0.125
+    assert result.states[0].first_moment[0] == 0.125
     assert list(result.left_out) == left_out
 
 
@@ -173,7 +173,7 @@ def test_a_worker_alone_in_the_last_round_cannot_spare_the_checked_rows(
     spared, harmed = (compute_gradient(model, state.weights, batch, config=config)[1] for batch in (own, others))
     lie = steps.learning_rates(config)[0] * (care * spared / spared.norm() - harmed / harmed.norm()).sign()
     contribution = Contribution.for_batch(Batch((), 0, local_steps=steps), quantize_gradient(lie, 32), config)
-    result = merge_round(model, state, [contribution], config=config, steps=range(999, 1000), common_rows=rows)
+    result = merge_round([model], [state], [[contribution]], config=config, steps=range(999, 1000), common_rows=rows)
 
     def measure_rise(batch: Batch) -> float:
         before, after = (evaluate([model], [state.weights - change], batch, config=config) for change in (0, lie))

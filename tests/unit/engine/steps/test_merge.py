@@ -205,18 +205,23 @@ def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
     model, config = StageModel(full), replace(LOCAL, bits=1)
     contributions = [Contribution(partial(quantize_gradient, torch.ones(model.size), 1))]
     start = Checkpoint.initial(model, 0)
-    merge = merge_round(model, start, contributions, config=config, steps=range(2), common_rows=None)
+    merge = merge_round([model], [start], [contributions], config=config, steps=range(2), common_rows=None)
 
-    merged, _ = decode_merged(encode_merged(merge.update), model, config)
+    merged, _ = decode_merged(encode_merged(merge.updates[0]), model, config)
     assert merged.bits == 4
     for spec in model.specs:
         assert spec.view(merged.dequantize()).all()
-        assert not merge.state.weights[spec.padding].any()
+        assert not merge.states[0].weights[spec.padding].any()
 
 
 @pytest.mark.parametrize(
     ("options", "way_out"),
-    [({"replicas": 1}, "--replicas 2"), ({"stages": 2}, "--stages 1"), ({"local_steps": 1, "bits": 1}, "bits is 1")],
+    [
+        ({"replicas": 1}, "--replicas 2"),
+        ({"stages": 2}, "--stages 1"),
+        ({"stages": 2, "optimizer": "muon"}, "muon.*--stages 1"),
+        ({"local_steps": 1, "bits": 1}, "bits is 1"),
+    ],
 )
 def test_local_steps_that_cannot_work_are_refused(lora: ModelSection, options: dict[str, Any], way_out: str) -> None:
     with pytest.raises(SpecError, match=way_out):

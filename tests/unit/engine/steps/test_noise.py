@@ -128,7 +128,9 @@ def merge_alone(model: StageModel, spec: TrainSpec, state: Checkpoint, change: T
     config, corpus = training_config(spec), load_corpus()
     lie = Contribution.for_batch(train_batch(spec, corpus, 0, 0), quantize_gradient(change, config.bits), config)
     steps = range(config.local_steps)
-    return merge_round(model, state, [lie], config=config, steps=steps, common_rows=corpus.train, start_rows=start_rows)
+    return merge_round(
+        [model], [state], [[lie]], config=config, steps=steps, common_rows=corpus.train, start_rows=start_rows
+    )
 
 
 def count_rows(model: StageModel, weights: Tensor) -> int:
@@ -142,10 +144,10 @@ def test_both_classes_and_a_machine_that_catches_up_get_the_same_noise() -> None
     native, portable = StageModel(spec.model), StageModel(spec.model, portable=True)
     start = Checkpoint.initial(native, 0, local_steps=config.local_steps)
     merges = [merge_alone(model, spec, start, start.weights / 4096, start_rows=0) for model in (native, portable)]
-    received, _ = decode_merged(encode_merged(merges[0].update), native, config)
+    received, _ = decode_merged(encode_merged(merges[0].updates[0]), native, config)
     caught_up = apply_merged(make_layout(spec.model), start, received, config=config, steps=range(10))
 
-    assert merges[0].state.digest() == merges[1].state.digest() == caught_up.digest()
+    assert merges[0].states[0].digest() == merges[1].states[0].digest() == caught_up.digest()
     assert caught_up.digest() == "f97ba9ba30cb4c71e48de3ed54eca679ed39757ac04bcb54f4ede9095bd20268"
 
 
@@ -163,9 +165,9 @@ def test_honest_rounds_revive_dead_columns(optimizer: Optimizer) -> None:
     state = replace(Checkpoint.from_weights(goal + change, local_steps=2), first_moment=change / -OUTER_MOMENTUM)
     attack = merge_alone(model, spec, state, change, start_rows=start_rows)
     assert not attack.left_out
-    assert not attack.state.first_moment.any()
+    assert not attack.states[0].first_moment.any()
 
-    states = [attack.state]
+    states = [attack.states[0]]
     for cursor in (10, 20, 30):
         batches = [train_batch(spec, corpus, replica, cursor) for replica in range(2)]
         trained = train_round([model], states, batches, config=config, position=2 * cursor, common_rows=corpus.train)
@@ -189,7 +191,7 @@ def test_only_the_row_check_stops_gates_that_are_pushed_far_below_zero() -> None
 
     unchecked, checked = (merge_alone(model, spec, state, change, start_rows=rows) for rows in (0, start_rows))
 
-    assert not has_lost_rows(count_rows(model, checked.state.weights), start_rows)
+    assert not has_lost_rows(count_rows(model, checked.states[0].weights), start_rows)
     assert checked.left_out == [0]
-    assert has_lost_rows(count_rows(model, unchecked.state.weights), start_rows)
+    assert has_lost_rows(count_rows(model, unchecked.states[0].weights), start_rows)
     assert not unchecked.left_out
