@@ -25,7 +25,6 @@ from sentinel_market.engine.config.spec import (
     Digest,
     NumLocalSteps,
     Steps,
-    TrainingSection,
     TrainSpec,
     describe_errors,
 )
@@ -211,8 +210,8 @@ class JobSpec(TrainSpec):
         portable, local_steps = self.portable, self.training.local_steps
         if self.training.has_local_steps and not self.is_swarm:
             problems.append(f"local_steps is {local_steps}; on a network, that needs --replicas 2 or more")
-        if self.training.has_local_steps and self.parallelism.stages > 1:
-            problems.append(f"{_describe_local_steps(self.training)}; on a network, local steps need --stages 1")
+        elif self.training.has_local_steps and self.parallelism.stages > 1:
+            problems.append(f"local_steps is {local_steps}; on a network, that needs --stages 1")
         if portable is None:
             return problems
         second = portable.compute_class
@@ -451,15 +450,6 @@ _VERSION = TypeAdapter(_Versioned)
 
 def _train_fields(spec: TrainSpec) -> dict[str, Any]:
     return {item.name: getattr(spec, item.name) for item in fields(TrainSpec)}
-
-
-def _describe_local_steps(training: TrainingSection) -> str:
-    """Name the setting because of which a job takes local steps. Their number may be the planner's choice."""
-    if training.bits == 1:
-        return "bits is 1, which needs local steps"
-    if training.optimizer == "muon":
-        return "optimizer is muon, which needs local steps"
-    return f"local_steps is {training.local_steps}"
 
 
 def min_portable_steps(local_steps: int) -> int:

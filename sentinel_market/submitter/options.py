@@ -192,15 +192,27 @@ class Options(TrainOptions):
             )
         if self.bits == 32:
             yield "--bits is 32, with which the verifier cannot prove its audits; use --bits 8, or --local"
-        if self.bits == 1 and self.replicas == 1:
-            yield "--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2"
-        if self.optimizer == "muon" and self.replicas == 1:
-            yield "on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local"
+        yield from self._find_local_step_conflicts()
         if self.round_steps is not None and self.replicas > 1:
             yield (
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
                 "use --local-steps instead"
             )
+
+    def _find_local_step_conflicts(self) -> Iterator[str]:
+        if self.stages is not None and self.stages > 1:
+            way_out = f"which a network's pipeline cannot take; use --local, or train without --stages {self.stages}"
+            if self.local_steps is not None and self.local_steps > 1:
+                yield f"--local-steps {self.local_steps} asks for local steps, {way_out}"
+            elif self.optimizer == "muon":
+                yield f"--optimizer muon needs local steps, {way_out}"
+            elif self.bits == 1:
+                yield f"--bits is 1, and needs local steps, {way_out}"
+        elif self.replicas == 1:
+            if self.bits == 1:
+                yield "--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2"
+            if self.optimizer == "muon":
+                yield "on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local"
 
     def _find_pool_conflicts(self) -> Iterator[str]:
         if not self.crowdfund:

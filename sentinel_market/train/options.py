@@ -234,7 +234,7 @@ class TrainOptions(spec.Hyperparameters):
     optimizer: spec.Optimizer | None = option(
         None,
         "muon trains the hidden matrices with Muon and the rest with AdamW, through local steps. Default: muon for "
-        "several replicas of one stage that train from scratch, unless --local-steps is 1, and otherwise adamw.",
+        "several replicas that train from scratch with local steps, and otherwise adamw.",
         group=OPTIMIZER,
     )
     min_learning_rate: spec.MinLearningRate | None = option(

@@ -244,7 +244,7 @@ class StageModel(nn.Module, Stage):
         A streamed stage can only add them in that order, and both kinds of stage must give the same bits.
         """
         embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
-        is_frozen = self.section.is_lora or self.num_stages > 1  # See `layout.has_frozen_embedding`.
+        is_frozen = self.section.is_lora or self.num_stages > 1  # A pipeline freezes a tied embedding.
         if not config.has_local_steps or is_frozen or embedding.weight is not head.weight:
             return nullcontext()
 

@@ -126,7 +126,7 @@ def merge_round(
         DiskError: The disk is full or broken.
     """
 
-    def merge_only(kept: frozenset[int] | None, *, clears_momentum: bool, scale: float = 1.0) -> Merge:
+    def merge_only(kept: frozenset[int], *, clears_momentum: bool, scale: float = 1.0) -> Merge:
         updates = []
         states = []
         for model, checkpoint, own in zip(stages, checkpoints, contributions, strict=True):
@@ -139,16 +139,18 @@ def merge_round(
             states.append(state)
         return Merge(updates, states, clears_momentum=clears_momentum)
 
-    merge = merge_only(None, clears_momentum=False)
+    all_updates = frozenset(range(len(contributions[0])))
+    merge = merge_only(all_updates, clears_momentum=False)
     if not config.has_local_steps or common_rows is None:
         return merge
 
+    assert len(stages) == stages[0].num_stages, "the loss check needs the whole model"
     # A worker cannot fit a false update to the drawn rows, because changing the update changes the seed.
     seed = "".join(digest_tensors(update.to_tensors()) for update in merge.updates)
-    replicas = contributions[0]  # All stages of a replica have the same steps and rows.
+    first_stage = contributions[0]  # It stands for the replicas, whose stages all have the same steps and rows.
     old_weights = [checkpoint.weights for checkpoint in checkpoints]
     measure_rise = make_loss_check(
-        stages, old_weights, _list_row_readers(replicas), common_rows=common_rows, seed=seed, config=config
+        stages, old_weights, _list_row_readers(first_stage), common_rows=common_rows, seed=seed, config=config
     )
 
     def measure(weights: Sequence[Tensor]) -> float:
@@ -169,8 +171,7 @@ def merge_round(
         weights = merge_only(kept, clears_momentum=clears_momentum).weights
         return measure(weights)
 
-    order = _shuffle_indices(len(replicas), seed)
-    all_updates = frozenset(order)
+    order = _shuffle_indices(len(all_updates), seed)
     # The momentum moves the weights even without any update, so leaving out updates cannot stop its harm.
     clears_momentum = measure_only(frozenset(), clears_momentum=False) >= LOSS_FENCE
     if clears_momentum and measure_only(all_updates, clears_momentum=True) < LOSS_FENCE:
@@ -179,7 +180,7 @@ def merge_round(
     kept = all_updates.difference(left_out)
 
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
-    if _has_most_steps(left_out, replicas):
+    if _has_most_steps(left_out, first_stage):
         rise_to_beat = 0.0  # Leaving out most steps counts towards damage, so any fall of the loss is better.
     else:
         rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))

@@ -165,7 +165,10 @@ def _compute_local_updates(
 
 
 def _run_all_stages(stages: Sequence[Stage], batch: Batch, config: TrainingConfig) -> float:
-    """Run a batch forward and backward through stages that have their weights loaded. Return its mean loss."""
+    """Run a batch forward and backward through stages that have their weights loaded. Return its mean loss.
+
+    A stage before the last repeats its forward pass for the backward pass, unless it has kept the graph.
+    """
     stage_batches = [batch]
     for model in stages[:-1]:
         outputs = _run_loaded(model, stage_batches[-1], config, link=None)

@@ -147,6 +147,8 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     """
     assert isinstance(workload, SwarmWorkload)
     options = request.options
+    if workload.parallelism.stages > 1:  # `JobSpec` refuses local steps in a pipeline, but the drafts below do not.
+        return 1
 
     def draft(local_steps: int) -> tuple[JobSpec, float]:
         """Return a job and its seconds for each sequence."""

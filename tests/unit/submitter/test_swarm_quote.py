@@ -352,6 +352,19 @@ def test_the_summary_blames_the_record_and_not_a_fast_link() -> None:
     assert "link" not in summary
 
 
+@pytest.mark.parametrize("options", [{}, {"optimizer": "adamw"}])
+def test_a_pipeline_is_synchronous_even_on_home_links(options: dict[str, str]) -> None:
+    training = plan_job(request_at_home(stages=2, steps=400, **options)).spec.training
+    assert (training.optimizer, training.local_steps) == ("adamw", 1)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize(("name", "value"), [("local_steps", 4), ("optimizer", "muon"), ("bits", 1)])
+def test_local_steps_in_a_pipeline_are_sent_to_a_local_run(name: str, value: object, replicas: int) -> None:
+    with pytest.raises(ConfigError, match=f"^--{name.replace('_', '-')} .*{value}.*use --local,"):
+        Options(stages=2, replicas=replicas, **{name: value})
+
+
 def test_muon_needs_several_replicas_on_a_network() -> None:
     with pytest.raises(ConfigError, match=r"muon needs --replicas 2.*--local"):
         Options(optimizer="muon")

@@ -219,7 +219,6 @@ def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
     [
         ({"replicas": 1}, "--replicas 2"),
         ({"stages": 2}, "--stages 1"),
-        ({"stages": 2, "optimizer": "muon"}, "muon.*--stages 1"),
         ({"local_steps": 1, "bits": 1}, "bits is 1"),
     ],
 )
