@@ -276,11 +276,12 @@ class Detector:
         for name, extra in extras.items():
             if extra.is_floating_point() and not math.isfinite(find_peak(extra)):
                 return _Verdict("tainted", f"{name} has NaN or infinite values")
-        if not math.isfinite(find_peak(tensor)):
+        peak = find_peak(tensor)
+        if not math.isfinite(peak):
             return _Verdict("flagged", "the tensor has NaN or infinite values")
 
         metrics = [metric for metric in self.metrics if metric.applies(direction, extras)]
-        sample = draw_sample(tensor, extras, max_rows=self.max_rows, generator=self._generator)
+        sample = draw_sample(tensor, extras, peak=peak, max_rows=self.max_rows, generator=self._generator)
         measurement = baseline.measure(sample, metrics, shape=tensor.shape)
         for name, value in measurement.values.items():
             if not math.isfinite(value):

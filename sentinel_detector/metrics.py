@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_detector.sample import Sample, find_peak
+from sentinel_detector.sample import Sample
 
 Direction = Literal["forward", "backward"]
 
@@ -100,7 +100,7 @@ def _root_mean_square(sample: Sample) -> Tensor:
 
 
 def _peak(sample: Sample) -> Tensor:
-    return sample.rows.new_tensor(find_peak(sample.tensor))
+    return sample.rows.new_tensor(sample.peak)
 
 
 def _min_row_std(sample: Sample) -> Tensor | None:
@@ -228,8 +228,8 @@ COHERENCE = Metric(
 )
 """Our own: the root mean square of the cosines between different rows of a gradient.
 
-The rows of a true gradient share a few directions. Noise lowers the coherence. A high value is no
-outlier, because repetitive text has one too.
+The rows of a true gradient share a few directions. Noise lowers the coherence. A high coherence is not flagged, because
+repetitive text raises it.
 """
 
 INPUT_COSINE = Metric(

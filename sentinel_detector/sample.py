@@ -20,12 +20,14 @@ class Sample:
     Attributes:
         rows: float64 on the CPU, shape `[n, channels]`, where n is at most the detector's `max_rows`.
         tensor: The whole tensor, detached, with its own type and device. Reading it is slow.
+        peak: The largest absolute value of the whole tensor.
         extras: The same n rows of each tensor that `Detector.observe` got as a further keyword, on the CPU. Floats are
             float64.
     """
 
     rows: Tensor
     tensor: Tensor
+    peak: float
     extras: Mapping[str, Tensor]
 
     @cached_property
@@ -50,9 +52,9 @@ class Sample:
 
 
 def find_peak(tensor: Tensor) -> float:
-    """Return the largest absolute value of a tensor. It is NaN or infinite if any value is, in float32.
+    """Return the largest absolute value of a tensor. The result is not finite if the tensor has NaN or Inf.
 
-    So the squares of all other values are finite in float64.
+    A value that is too large for float32 counts as Inf too, so that no metric overflows in float64.
     """
     if tensor.element_size() == 1:
         tensor = tensor.bfloat16()  # torch has no reductions for 8-bit floats.
@@ -60,12 +62,15 @@ def find_peak(tensor: Tensor) -> float:
     return float(torch.maximum(-smallest, largest).float())
 
 
-def draw_sample(tensor: Tensor, extras: Mapping[str, Tensor], *, max_rows: int, generator: torch.Generator) -> Sample:
+def draw_sample(
+    tensor: Tensor, extras: Mapping[str, Tensor], *, peak: float, max_rows: int, generator: torch.Generator
+) -> Sample:
     """Return at most `max_rows` random rows of a tensor, and the same rows of the extras.
 
     Args:
         tensor: Shape `[*batch, channels]`.
         extras: Tensors whose shapes begin with `batch`.
+        peak: The result of `find_peak` for the tensor.
     """
     batch = tensor.shape[:-1]
     chosen = torch.randperm(batch.numel(), generator=generator, device="cpu")[:max_rows].sort().values
@@ -75,4 +80,4 @@ def draw_sample(tensor: Tensor, extras: Mapping[str, Tensor], *, max_rows: int, 
         rows = rows.index_select(0, chosen.to(source.device)).cpu()
         return rows.double() if rows.is_floating_point() else rows
 
-    return Sample(select(tensor), tensor.detach(), {name: select(extra) for name, extra in extras.items()})
+    return Sample(select(tensor), tensor.detach(), peak, {name: select(extra) for name, extra in extras.items()})

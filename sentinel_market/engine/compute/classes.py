@@ -147,7 +147,7 @@ def class_fields(device: str) -> dict[str, str]:
 
 def portable_fields() -> dict[str, str]:
     """Return the versions that the portable class's id hashes. The builds of torch for CPU and CUDA are one class."""
-    versions = {name: metadata.version(name) for name in PINS}
+    versions = {name: metadata.version(name) for name in PINS if name != "torch"}
     return {"numerics": str(NUMERICS_VERSION), **versions, "torch": torch.__version__.partition("+")[0]}
 
 
