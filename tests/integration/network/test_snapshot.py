@@ -26,6 +26,7 @@ def test_pay_that_a_reorganization_undoes_is_no_longer_counted(localnet: LocalNe
     assert snapshot.paid_steps[lease] == 5
 
     localnet.chain.rpc("evm_revert", fork)
-    for _ in range(3):
+    # The longer chain wins. The node also mines on a timer, so the number of undone blocks varies.
+    while net.reader.confirmed_block() <= snapshot.job.block:
         localnet.chain.rpc("evm_mine")
     assert poll_job(net.reader, job_id, spec, previous=snapshot).paid_steps[lease] == 2
