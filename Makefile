@@ -157,7 +157,7 @@ wheel: $(VENDOR)/ethers.min.js ## a wheel in dist/; with the extra [network], it
 
 # The demo needs less than `make setup`. It deploys the contracts' checked-in bytecode, and it imports only a small part
 # of the libraries, which Python compiles and caches on first use.
-demo: ## fine-tune a small public model on this machine while workers cheat; options in ARGS, e.g. ARGS='--offline'
+demo: ## fine-tune a small public model on this machine while a worker cheats; options in ARGS, e.g. ARGS='--offline'
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo $(ARGS)
 

@@ -31,7 +31,7 @@ library Reservations {
     /// @dev These limits of one account bound the gas of a claim and of an unbonding.
     uint256 private constant MAX_HELD_SLOTS = 64;
     uint256 private constant MAX_RESERVING_JOBS = 64;
-    /// @dev A lease that leaves a swarm can have an update in this many more records.
+    /// @dev A lease that has left can have an update in this many more records.
     uint32 private constant LATE_RECORDS = 2;
 
     event SlotClaimed(bytes32 indexed job, address indexed worker, LeaseId id, address key);
@@ -93,11 +93,9 @@ library Reservations {
         uint40 heldUntil = JobStates.earlier(lease.claimedAt + minHoldPeriod, state.job.closesAt);
         if (block.timestamp < heldUntil) revert TooEarlyToLeave(heldUntil);
         _endLease(state, lease);
-        if (state.terms.isSwarm()) {
-            StoredPosition storage position = state.positions[lease.worker];
-            position.leftAt = uint40(block.timestamp);
-            position.lastLateRound = state.job.rounds + LATE_RECORDS;
-        }
+        StoredPosition storage position = state.positions[lease.worker];
+        position.leftAt = uint40(block.timestamp);
+        position.lastLateRound = state.job.rounds + LATE_RECORDS;
         emit SlotLeft(state.id, lease.worker, lease.id);
     }
 

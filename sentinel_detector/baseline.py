@@ -82,6 +82,17 @@ class Baseline:
         for name, value in new.values.items():
             self.windows[name] = [*self.windows.get(name, ()), value][-window:]
 
+    def rebuild(self, source: Baseline, *, window: int) -> None:
+        """Take the EMAs of another baseline, and repeat its recent values until they fill half of each window."""
+        self.count += source.count
+        self.shape = source.shape
+        self.mean = source.mean
+        self.emas.update(source.emas)
+        for name, new in source.windows.items():
+            old = self.windows.get(name, [])[-(window // 2) :]
+            repeats = max(1, math.ceil(len(old) / len(new)))
+            self.windows[name] = (old + new * repeats)[-window:]
+
     def find_peer_median(self, name: str, *, window: int) -> float | None:
         """Return the median of a metric over the latest tensors of the recent workers, or None for fewer than three.
 
@@ -112,7 +123,8 @@ def compute_thresholds(
     under 1 % of the recent values are outside. With `metric.log_scale`, the formulas use logarithms.
 
     ```text
-    min_margin = iqr_multiplier * metric.margin_scale * max(Q3 - Q1, metric.min_iqr)
+    iqr = max(Q3 - Q1, metric.min_iqr, metric.min_relative_iqr * abs(Q1))
+    min_margin = iqr_multiplier * metric.margin_scale * iqr
     tail = max(Q1 - 1st percentile, 99th percentile - Q3)
     margin = clamp(1.5 * tail, min_margin, 3 * min_margin)
     lower = min(Q1, peer_median) - margin
@@ -128,7 +140,8 @@ def compute_thresholds(
     percentiles = [ordered[tail], ordered[quarter], ordered[-1 - quarter], ordered[-1 - tail]]
     low, first_quartile, third_quartile, high = map(math.log, percentiles) if metric.log_scale else percentiles
 
-    min_margin = metric.margin_scale * iqr_multiplier * max(third_quartile - first_quartile, metric.min_iqr)
+    iqr = max(third_quartile - first_quartile, metric.min_iqr, metric.min_relative_iqr * abs(first_quartile))
+    min_margin = metric.margin_scale * iqr_multiplier * iqr
     needed_margin = _TAIL_FACTOR * max(first_quartile - low, high - third_quartile)
     margin = min(max(needed_margin, min_margin), _MAX_MARGIN_GROWTH * min_margin)
 

@@ -133,6 +133,7 @@ class Detector:
         worker: Worker,
         microbatch: Hashable = None,
         is_tainted: bool = False,
+        is_trusted: bool = False,
         shape: Sequence[int] | None = None,
         **extras: Tensor,
     ) -> Result:
@@ -153,6 +154,8 @@ class Detector:
                 replica. After a flag, the later tensors with this key are tainted, until the key starts a new pass.
                 Leave it out if each microbatch goes forward and backward before the next one starts.
             is_tainted: Whether another process's detector has flagged an earlier tensor of this microbatch.
+            is_trusted: Whether the tensor is known to be true, for example because it was recomputed. It then meets no
+                thresholds, so the baseline also learns an outlier.
             shape: The shape that the receiver expects. Without it, the batch dimensions only have to fit the extras,
                 and a tensor that does not fit them is flagged.
             **extras: Further inputs of the metrics, each with a shape that begins with `batch`. The default metrics
@@ -184,7 +187,9 @@ class Detector:
         elif defect:
             verdict = _Verdict("flagged", defect)
         else:
-            verdict = self._check_values(tensor, extras, baseline, direction=direction, worker=worker)
+            verdict = self._check_values(
+                tensor, extras, baseline, direction=direction, worker=worker, is_trusted=is_trusted
+            )
             self._baselines[stage, direction] = baseline
         self._count_strikes(worker, verdict)
 
@@ -212,6 +217,15 @@ class Detector:
         fewer than three workers, call this before you change the data or the model, and after a loss spike.
         """
         self._baselines.clear()
+
+    def rebuild_baselines(self, source: Detector) -> None:
+        """Follow an abrupt change without a new warm-up, given a detector that has seen only true tensors since then.
+
+        Each baseline takes the EMAs of `source`, and the metrics of `source` fill the newer half of each window. So a
+        few tensors are enough, and the thresholds admit both the old and the new values until the windows move on.
+        """
+        for key, baseline in source._baselines.items():
+            self._baselines.setdefault(key, Baseline()).rebuild(baseline, window=self.window)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the baselines, strikes, bans and random state, for `torch.save`.
@@ -270,7 +284,14 @@ class Detector:
         return plot_history(self.history, self.metrics, path, stage=stage, direction=direction)
 
     def _check_values(
-        self, tensor: Tensor, extras: Mapping[str, Tensor], baseline: Baseline, *, direction: Direction, worker: Worker
+        self,
+        tensor: Tensor,
+        extras: Mapping[str, Tensor],
+        baseline: Baseline,
+        *,
+        direction: Direction,
+        worker: Worker,
+        is_trusted: bool,
     ) -> _Verdict:
         """Judge a tensor of the right shape, and add it to the baseline if it is accepted."""
         for name, extra in extras.items():
@@ -288,11 +309,11 @@ class Detector:
                 return _Verdict("flagged", f"{name} is {value}")
 
         is_warmup = baseline.count < self.warmup
-        is_known = is_warmup or worker in baseline.latest
+        is_known = is_warmup or is_trusted or worker in baseline.latest
         if is_known:
             # This comes first, so that the tensor counts in the median of the stage's workers, even if it is flagged.
             baseline.latest[worker] = (baseline.count, measurement.values)
-        thresholds = {} if is_warmup else self._compute_thresholds(baseline, measurement)
+        thresholds = {} if is_warmup or is_trusted else self._compute_thresholds(baseline, measurement)
         outlier = _describe_outlier(measurement.values, thresholds)
         if outlier:
             return _Verdict("flagged", outlier, measurement.values, thresholds)

@@ -47,6 +47,8 @@ class Metric:
         log_scale: Compute the thresholds from logarithms, so that they are relative. The value must not be negative.
         has_upper_threshold: Whether a high value is suspicious. A low value always is.
         min_iqr: The smallest interquartile range that the thresholds assume, after the logarithm.
+        min_relative_iqr: Another such minimum, as a share of the first quartile's magnitude. It suits a cosine, whose
+            usual value depends on the model, and which has no logarithm.
         margin_scale: A factor for the distance between the quartiles and the thresholds.
     """
 
@@ -58,6 +60,7 @@ class Metric:
     log_scale: bool = False
     has_upper_threshold: bool = True
     min_iqr: float = 0.1
+    min_relative_iqr: float = 0.0
     margin_scale: float = 1.0
 
     def applies(self, direction: Direction, extras: Collection[str]) -> bool:

@@ -33,7 +33,7 @@ def train_on_records(
     states = list(start) or [Checkpoint.initial(model, spec.seed, local_steps=config.local_steps) for model in stages]
     start_rows = 0
     if config.has_local_steps:
-        start_rows = measure_gradient_rows(stages, [states[0].weights], corpus.train, config=config)
+        start_rows = measure_gradient_rows(stages, [state.weights for state in states], corpus.train, config=config)
     for parent, record in pairwise(records):
         plan = plan_round(record.job, spec, parent, record.parent)
         batches = []

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from sentinel_market.coordinator.settings import CoordinatorSettings
+from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore, TensorConflictError
 from sentinel_market.network.transport.client import FeedPage, RequestRefusedError
 from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import JobSpec
@@ -19,16 +21,21 @@ from sentinel_market.protocol.market import (
 )
 from sentinel_market.protocol.messages import (
     Envelope,
+    LocalStepMessage,
     Message,
     ReportMessage,
     Signed,
+    StopMessage,
+    VerifierStopMessage,
     WorkerMessage,
     find_topic,
     open_envelope,
 )
+from sentinel_market.protocol.relay import RelayDigests, TensorKey, find_key_problem, max_tensor_bytes
 from sentinel_market.protocol.status import SeenStatus, Status
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.mapped import Blob
 from testbed.memory_chain.chain import (
     CONTACT_SECONDS,
     GRACE_SECONDS,
@@ -79,6 +86,7 @@ class Storage:
         uploads: The key and the digest of each upload.
         is_down: Whether no request is answered.
         max_blob_bytes: Larger blobs are refused.
+        relay: The tensors of pipelines. It knows no records, so it accepts any run and cursor, and deletes no run.
     """
 
     spec: JobSpec
@@ -91,10 +99,18 @@ class Storage:
     is_down: bool = False
     max_blob_bytes: int | None = None
     refusal_status: int = 413
+    relay: RelayStore = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.restart_relay()
+
+    def restart_relay(self, max_bytes: int = CoordinatorSettings.max_relay_bytes) -> None:
+        self.relay = RelayStore(self.clock.now, max_bytes=max_bytes)
 
     def lose(self) -> None:
         self.feed_id, self.blobs, self.feed = secrets.token_hex(8), {}, []
         self.uploads.clear()
+        self.restart_relay()
 
 
 class MemoryCoordinator:
@@ -142,6 +158,38 @@ class MemoryCoordinator:
             raise CoordinatorUnavailableError(f"the coordinator sent wrong bytes for the blob {digest[:16]}")
         return data
 
+    def put_tensor(self, job_id: str, key: TensorKey, data: Blob) -> None:
+        self._require_valid(key)
+        spec, relay, digest = self._storage.spec, self._storage.relay, digest_blob(data)
+        if len(data) > max_tensor_bytes(spec):
+            raise RequestRefusedError(413, f"the limit is {max_tensor_bytes(spec):,}")
+        sender = f"{self._key} {key.stage}"
+        try:
+            relay.confirm(job_id, key, digest)
+            if not relay.has_key(job_id, key):
+                with relay.reserve(job_id, spec, sender, len(data)):
+                    relay.put(job_id, key, bytes(data), digest=digest, sender=sender)
+        except TensorConflictError as error:
+            raise RequestRefusedError(409, str(error)) from None
+        except RelayFullError as error:
+            raise RequestRefusedError(429, str(error)) from None
+
+    def get_tensor(self, job_id: str, key: TensorKey, *, max_bytes: int, wait: float = 0.0) -> bytes | None:
+        self._require_valid(key)
+        data = self._storage.relay.get(job_id, key)
+        if data is not None and len(data) > max_bytes:
+            raise MalformedError(f"the tensor is larger than {max_bytes:,} bytes")
+        return data
+
+    def get_relay_digests(self, job_id: str, run: str, cursor: int) -> RelayDigests:
+        self._require_valid(TensorKey(run, cursor, 0, "forward", 0))
+        return self._storage.relay.get_digests(job_id, run, cursor)
+
+    def _require_valid(self, key: TensorKey) -> None:
+        problem = find_key_problem(self._storage.spec, key)
+        if problem:
+            raise RequestRefusedError(422, problem)
+
     def get_job_file(self, job: Job) -> JobSpec:
         return self._storage.spec
 
@@ -154,6 +202,12 @@ class MemoryCoordinator:
             raise RequestRefusedError(409, "the message names a blob of another key")
         if all((other.digest, other.signer) != (signed.digest, signed.signer) for other in self._storage.feed):
             self._storage.feed.append(signed)
+        message, relay = signed.message, self._storage.relay
+        if isinstance(message, LocalStepMessage):
+            num_stages = self._storage.spec.parallelism.stages
+            relay.note_step(job_id, message.run, message.cursor, message.worker, num_stages=num_stages)
+        elif isinstance(message, StopMessage | VerifierStopMessage):
+            relay.note_stop(job_id, message.run)
 
     def get_message(self, job_id: str, digest: str) -> Signed[Message] | None:
         return next((signed for signed in self._storage.feed if signed.digest == digest), None)

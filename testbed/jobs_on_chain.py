@@ -95,7 +95,7 @@ def close_round(job_id: str, verifier: Party, worker: LeaseId, steps: int, **cha
     job = verifier.chain.market.get_job(job_id)
     record = make_record(job, worker, steps, **changes)
     verifier.chain.market.close_round(record)
-    if not job.terms.is_swarm:
+    if job.terms.replicas == 1:
         release_all(job_id, verifier)
     return record
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -81,6 +81,7 @@ from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from testbed.models import chats, make_job_spec, with_corpus
+from testbed.scripted_pipeline import ScriptedPipeline
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.records import send_empty_record
 from verifier.steps.checker import StepChecker
@@ -178,6 +179,11 @@ class LocalStage(Stage):
 
     def _falsify(self, kind: str, tensor: Any) -> Any:
         return self.lie[1](tensor) if self.lie and self.lie[0] == kind and tensor is not None else tensor
+
+
+def open_local_stages(spec: JobSpec, indices: Sequence[int]) -> AbstractContextManager[list[LocalStage]]:
+    """The `OpenStages` of a judge in this process."""
+    return nullcontext([LocalStage(spec, stage) for stage in indices])
 
 
 class SteppedSession(JobSession):
@@ -537,6 +543,15 @@ class ScriptedJob:
         """
         plan = self.snapshot.plan
         (own,) = (other for other in plan.replicas if other.replica == replica)
+        if self.spec.training.has_local_steps and len(own.members) > 1:
+            pipeline = self.begin_pipeline(replica, lies=lies)
+            pipeline.step(min(local_steps or own.steps, own.steps), change=change)
+            if pipeline.num_steps < own.steps:
+                pipeline.stop(change=change)
+            pipeline.deliver(change=change)
+            if settle:
+                self.settle()
+            return []
         if own.run not in self._runs:
             self._runs[own.run] = _Run(self.rebuild(), own.cursor, list(own.previous))
         run = self._runs[own.run]
@@ -551,6 +566,13 @@ class ScriptedJob:
         if settle:
             self.settle()
         return list(run.states)
+
+    def begin_pipeline(
+        self, replica: int = 0, *, lies: Mapping[int, Lie | None] | None = None, first_false_step: int = 0
+    ) -> ScriptedPipeline:
+        """Return the current round of a replica that takes local steps in several stages, to play it move by move."""
+        (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
+        return ScriptedPipeline(self, own, lies=lies or {}, first_false_step=first_false_step)
 
     def train_round(
         self, *, skip: Collection[LeaseId] = (), lies: Mapping[LeaseId, Lie] | None = None, settle: bool = True
@@ -584,7 +606,7 @@ class ScriptedJob:
         for message in self.messages(ReportMessage):
             folder = self._directory / "cases" / message.report.evidence
             pull_evidence(self.chain, self.party.coordinator, message.report, folder)
-            rulings.append(judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage))))
+            rulings.append(judge_evidence(folder, open_local_stages))
         return rulings
 
     def forge(self, replica: int, weights: Tensor, change: Tensor, *, steps: int) -> None:
@@ -592,7 +614,8 @@ class ScriptedJob:
         (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
         config = training_config(self.spec)
         batch = train_batch(self.spec, self.corpus, replica, own.cursor, steps=steps, position=own.position)
-        update = Update((), quantize_gradient(change, config.bits), step_losses=torch.ones(batch.num_steps))
+        gradient = quantize_gradient(change, config.bits)
+        update = Update((), gradient, num_steps=batch.num_steps, step_losses=torch.ones(batch.num_steps))
         run = _Run([Checkpoint.from_weights(weights)], own.cursor, list(own.previous))
         step = _ScriptedStep(self, own, run, lambda message: message)
         step.send_update(self._stages[0], batch, replace(update, secret=bytes(32)))

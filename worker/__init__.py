@@ -7,7 +7,8 @@ from the operations in `run`, and `loop` chooses between them. `service.serve` i
 - `lease` holds a slot and leaves it without a drop, and `pay_tracker` limits the unpaid work.
 - `drops` explains how a lease has ended, and `held_pay` follows a swarm's pay until it is settled.
 - `state` catches up with the records, and keeps the result on the disk for later leases.
-- `link` exchanges tensors with the neighbouring stages.
+- `pipeline` takes a pipeline stage's local steps, whose tensors `relay_link` exchanges with the neighbouring stages.
+  Without local steps, `link` exchanges them.
 - `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
 - `device_check` is `sentinel doctor --device`.
 """

@@ -33,9 +33,14 @@ log = logging.getLogger(__name__)
 
 
 class LeaseHistory:
-    """Counts the *losses* in each job: the leases that have cost this worker its deposit, or have paid too little."""
+    """Counts the *losses* in each job: the leases that have cost this worker its deposit, or have paid too little.
+
+    Attributes:
+        struck_jobs: The ids of the jobs in which the EMA check has struck this worker out.
+    """
 
     def __init__(self, participant: Participant) -> None:
+        self.struck_jobs: set[str] = set()
         self._participant = participant
         self._losses: Counter[str] = Counter()
 
@@ -53,8 +58,7 @@ class LeaseHistory:
             ConfigError: The worker must never claim a slot in this job again.
         """
         lease = self._participant.chain.market.get_lease(job.id, lease.id)
-        state = "recorded" if job.terms.round_kind.has_pay_periods else "earned"
-        log.info("Job %d: released slot %d, %s %s so far.", job.number, lease.id.slot, show_amount(lease.earned), state)
+        log.info("Job %d: released slot %d, %s recorded so far.", job.number, lease.id.slot, show_amount(lease.earned))
         cause = finding = None
         has_lost_stake = lease.burnt or lease.slashed
         if has_lost_stake:
@@ -72,6 +76,8 @@ class LeaseHistory:
         elif lease.dropped:
             cause, reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
+        if cause is Cause.STRUCK:
+            self.struck_jobs.add(job.id)
 
         # `PayTracker` limits the unpaid steps of one lease. This count stops a job from resetting that limit by
         # ending one lease after another.
@@ -107,6 +113,7 @@ def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause 
 
 
 def _describe_finding(job: Job, finding: Finding) -> str:
-    step = "update" if job.terms.round_kind.merges_updates else f"step {finding.cursor + 1}"
+    # Only a single replica counts its steps as the job does.
+    step = "update" if job.terms.replicas > 1 else f"step {finding.cursor + 1}"
     verdict = "broke a rule" if finding.trigger is Trigger.RULE else "failed the audit"
     return f"its {step} {verdict}: {finding.reason}"

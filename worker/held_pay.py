@@ -9,6 +9,7 @@ from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.pay import JobPay, read_pay
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.held_pay import is_overdue
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import CoordinatorUnavailableError
@@ -18,9 +19,9 @@ from worker.pay_tracker import JobNotWorthwhileError
 log = logging.getLogger(__name__)
 
 
-def require_settlements(pay: JobPay) -> None:
+def require_settlements(pay: JobPay, spec: JobSpec) -> None:
     """Raise JobNotWorthwhileError if the job's verifier records this account's work, but does not settle it."""
-    if is_overdue(pay.job, pay.position):
+    if is_overdue(pay.job, pay.position, spec):
         duration = format_duration(pay.job.time - pay.position.held_since)
         raise JobNotWorthwhileError(f"its verifier has settled none of this worker's held pay for {duration}")
 
@@ -28,8 +29,8 @@ def require_settlements(pay: JobPay) -> None:
 class HeldPayLog:
     """Logs the account's pay in each swarm when an amount changes, and any job's reason for late pay.
 
-    A single replica holds its pay for a moment after each record. So that pay is logged only when it is late, and once
-    more when the delay is over.
+    A single replica without local steps holds its pay for a moment after each record. So while the worker is in such a
+    job, that pay is logged only when it is late, and once more when the delay is over.
     """
 
     def __init__(self, participant: Participant) -> None:
@@ -51,8 +52,8 @@ class HeldPayLog:
             if job_id not in job_ids:
                 del self._logged[job_id]
 
-    def update(self, job: Job) -> JobPay:
-        """Read the pay in one job, and log it if it has changed. Raises RecoverableError."""
+    def update(self, job: Job, spec: JobSpec | None = None) -> JobPay:
+        """Read the pay in one job, whose file is `spec` if that is at hand. Log a change. Raises RecoverableError."""
         participant = self._participant
         pay = read_pay(participant.chain, job, participant.account)
         late_pay = {}
@@ -65,7 +66,7 @@ class HeldPayLog:
         last_amounts, last_delay = self._logged.get(job.id, ("", ""))
         self._logged[job.id] = amounts, delay
         has_new_amounts = pay.has_steps and amounts != last_amounts
-        if delay != last_delay or (has_new_amounts and job.terms.round_kind.has_pay_periods):
+        if delay != last_delay or (has_new_amounts and (spec is None or spec.round_kind.has_pay_periods)):
             outlook = "" if wait is None else f" {wait.text}"
             log.log(logging.WARNING if delay else logging.INFO, "Job %d: %s.%s", job.number, amounts, outlook)
         return pay

@@ -20,7 +20,7 @@ from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.protocol.settlement import Position
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import find_verifier_status, workers_by_stage
+from sentinel_market.protocol.waits import count_missing_workers, find_verifier_status, workers_by_stage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
@@ -63,7 +63,7 @@ class Opening:
 class Standstill:
     """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
-    As in `Opening`, a swarm with too few workers to train counts as one replica with `JobSpec.min_replicas` slots.
+    As in `Opening`, a swarm with too few workers to train counts as one replica with the slots of `min_replicas`.
 
     Attributes:
         number: The job's number.
@@ -119,18 +119,15 @@ def require_worthwhile(
     return hourly_pay
 
 
-def find_missing_stake(job: Job, position: Position, account: Account, *, freed_stake: int = 0) -> int:
+def find_missing_stake(job: Job, position: Position, account: Account) -> int:
     """Return the stake that an account lacks for one more slot in a job, in base units.
 
     Stake that the job still reserves from an earlier lease serves again, but a burnt deposit must be replaced.
-
-    Args:
-        freed_stake: The stake that the account gets back first, by leaving another job.
     """
     num_slots = 1 + sum(lease.worker == position.worker for lease in job.holders.values())
     added = max(0, num_slots * job.terms.stake - position.reserved)
     usable = 0 if account.banned else min(account.stake, account.hot_key_limit)
-    return max(0, account.reserved_stake - freed_stake + added - usable)
+    return max(0, account.reserved_stake + added - usable)
 
 
 def choose_slot(job: Job, only_slot: int | None) -> int | None:
@@ -163,11 +160,11 @@ def describe_opening(
     counts = workers_by_stage(job)
     # This slot's replica lacks a worker in each stage that has no more workers than the slot's own stage.
     missing = sum(count <= counts[slot % len(counts)] for count in counts)
-    missing = max(missing, min_replicas - len(job.holders))
+    missing = max(missing, count_missing_workers(job, min_replicas))
     return Opening(
         number=job.number,
         missing=missing,
-        waiting=max(len(counts), min_replicas) - missing,
+        waiting=len(counts) * min_replicas - missing,
         is_queued=job.terms.verifier == full_verifier or _is_queued(job, statuses),
         hourly_pay=hourly_pay,
     )
@@ -197,14 +194,14 @@ def find_standstill(
         is_spare = num_earlier >= num_complete
     missing = counts.count(num_complete) if is_spare else 0
     if replica is None:  # A worker on the roster finishes its round, however many others have left.
-        missing = max(missing, min_replicas - len(holders))
+        missing = max(missing, count_missing_workers(job, min_replicas))
     is_queued = _is_queued(job, statuses)
     if not (missing or is_queued):
         return None
     return Standstill(
         number=job.number,
         missing=missing,
-        waiting=max(stages, min_replicas) - missing,
+        waiting=stages * min_replicas - missing,
         seconds=job.time - own.claimed_at,
         full_verifier=job.terms.verifier if is_queued else None,
     )

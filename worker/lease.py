@@ -43,7 +43,8 @@ AWAITS_SUBMITTER: Final = "it waits for the submitter's data"
 VERIFIER_IS_AWAY: Final = "its verifier is out of contact, or has given it up"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 TURNED_AWAY: Final = (
-    "its verifier has too many pay periods left to audit, and takes no new workers until it has caught up"
+    "its verifier takes this worker only after further replays, because it has too many pay periods left to audit, "
+    "or because the EMA check has struck this worker out"
 )
 
 
@@ -184,7 +185,7 @@ class LeaseManager:
             pay.excuse_wait()
         try:
             pay.update(snapshot, is_training=can_train and has_verifier and not has_just_woken)
-            self._check_held_pay(snapshot)
+            self._check_held_pay(spec, snapshot)
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._leave_if_verifier_stays_away(spec, is_missing=statuses is not None and not has_verifier)
@@ -210,14 +211,14 @@ class LeaseManager:
             self.try_to_leave()
         return not self._is_excused  # The worker trains on until the chain shows that it has left.
 
-    def _check_held_pay(self, snapshot: JobSnapshot) -> None:
+    def _check_held_pay(self, spec: JobSpec, snapshot: JobSnapshot) -> None:
         """Check the held pay after the first recorded step, and then now and then. Raises JobNotWorthwhileError."""
         now = self._participant.clock.now()
         if self.lease.id not in snapshot.paid_steps or now < self._next_pay_check:
             return
         self._next_pay_check = now + self._participant.maintenance_seconds
         try:
-            require_settlements(self._pay_log.update(self.job))
+            require_settlements(self._pay_log.update(self.job, spec), spec)
         except (RecoverableError, TransactionRejectedError) as error:
             self._warnings.warn(error)
 

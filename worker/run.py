@@ -47,10 +47,12 @@ from sentinel_market.protocol.rounds import ReplicaPlan, number_step
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.files import disk_errors, write_atomically
+from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
+from worker.pipeline import PipelineSteps
 from worker.state import StageState
 from worker.trainer import StageTrainer
 
@@ -108,7 +110,8 @@ class TrainingRun:
         self._update_file = context.session.participant.directory / self._lease.job / "messages" / "update.json"
         self._download_error: str | None = None
         self._warnings = WarningLog(log)
-        self._session.follow(stage_topic(replica.run, self.model.stage))
+        self._uses_relay = self.config.has_local_steps and len(replica.members) > 1
+        self._session.follow(replica.run if self._uses_relay else stage_topic(replica.run, self.model.stage))
 
     def wait_until_step_is_due(self) -> None:
         """Wait while the job has no further step, or while too many steps still wait for a round record."""
@@ -158,6 +161,8 @@ class TrainingRun:
         model = self.model
         model.cursor = self.cursor
         self._step_began_at = self.stepped_at = self._clock.now()
+        if self._uses_relay:
+            return self._take_pipeline_steps(weights, batch, stop_at=stop_at)
         senders: dict[Direction, Lease] = {}
         if not model.is_first:
             senders["forward"] = self._members[model.stage - 1]
@@ -185,6 +190,30 @@ class TrainingRun:
                 model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
             )
         return update, link.digest_step(update)
+
+    def _take_pipeline_steps(
+        self, weights: torch.Tensor, batch: Batch, *, stop_at: float
+    ) -> tuple[Update, ClaimDigests]:
+        def is_leaving() -> bool:
+            self.require_running()
+            return self._lease_manager.is_in_last_round
+
+        steps = PipelineSteps(
+            self._session,
+            self.model,
+            self._replica,
+            self._members,
+            stop_at=stop_at,
+            is_leaving=is_leaving,
+            wait=self._wait_for_input,
+        )
+        update = steps.run(weights, batch)
+        if update is None:
+            self.wait_for_end()
+        self.stepped_at = self._clock.now()
+        self._previous_digest = steps.newest_counted
+        claim = StepClaim(weights, batch.take_steps(update.num_steps), update)
+        return update, digest_claim(self.model, claim, self.config, class_id=self.model.process.spec.compute_class.id)
 
     @contextmanager
     def reporting_divergence(self) -> Iterator[None]:
@@ -227,7 +256,8 @@ class TrainingRun:
 
     def wait_for_delivery(self) -> None:
         """Wait until the run's first update is in the feed. Raises RunEndedError as `wait_for_end` does."""
-        # The feed shows the update a moment before the outbox does, but forgets it with the next record.
+        # The feed shows the update a moment before the outbox does, but forgets it with the next record. With the
+        # relay, the worker follows a topic without updates, so only the outbox shows it.
         while not self._find_update(self._replica.cursor) and not self._session.outbox.is_sent(self._first_step):
             self._require_more_work()
             self._session.wait()
@@ -306,7 +336,7 @@ class TrainingRun:
         message = signed.message
         if not isinstance(message, UpdateMessage) or signed.signer != self._lease.key:
             return None
-        expected = self._step_fields() | {"previous": self._previous_digest}
+        expected = self._step_fields()
         if any(getattr(message, name) != value for name, value in expected.items()):
             return None
         blob = read_blob(self._session.participant.directory / self._lease.job, message.blob)

@@ -68,6 +68,7 @@ class JobSearch:
 
     Args:
         only_job, only_slot: The number of the only job or slot to take, or None for any.
+        struck_jobs: `LeaseHistory.struck_jobs`, which may grow.
         on_failure: It is called with a job and its error, before that job is skipped.
     """
 
@@ -80,6 +81,7 @@ class JobSearch:
         only_job: int | None,
         only_slot: int | None,
         on_failure: Callable[[Job, Exception], None],
+        struck_jobs: Collection[str] = (),
     ) -> None:
         self._participant = participant
         self._policy = policy
@@ -87,6 +89,7 @@ class JobSearch:
         self._only_job = only_job
         self._only_slot = only_slot
         self._on_failure = on_failure
+        self._struck_jobs = struck_jobs
         self._max_pause = _MAX_IDLE_POLLS_TO_WAIT * participant.idle_seconds
         self._skipped = SkippedJobs(log, participant.clock.now)
         self._sent_reasons: dict[str, str] = {}
@@ -111,14 +114,11 @@ class JobSearch:
         """Return a sentence for each of these jobs that the worker skips."""
         return " ".join(filter(None, map(self._sentences.get, job_ids)))
 
-    def find_candidates(
-        self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifier: str | None = None
-    ) -> list[Candidate]:
+    def find_candidates(self, job_ids: Collection[str], *, full_verifier: str | None = None) -> list[Candidate]:
         """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
 
         Args:
-            freed_stake: The stake that the worker would get back by leaving its slot, in base units.
-            full_verifier: The verifier of that slot, if it has no room for its job.
+            full_verifier: The verifier of the worker's own slot, if it has no room for its job.
         """
         job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
         if not job_ids:
@@ -133,7 +133,7 @@ class JobSearch:
                 self._skipped.add_silently(job_id, seconds=self._participant.idle_seconds)
                 continue
             with self.skipping_on_error(job):
-                candidate = self._evaluate_job(job, freed_stake, full_verifier)
+                candidate = self._evaluate_job(job, full_verifier)
                 if candidate is not None:
                     candidates.append(candidate)
         return candidates
@@ -143,9 +143,7 @@ class JobSearch:
         chain = self._participant.chain
         max_wait = chain.deployment.min_hold_period + chain.network.contact_seconds
         job_ids = [job_id for job_id in self.open_jobs.job_ids() if job_id != job.id]
-        # A swarm keeps the stake reserved after its worker has left.
-        freed_stake = 0 if job.terms.round_kind.has_pay_periods else job.terms.stake
-        others = self.find_candidates(job_ids, freed_stake=freed_stake, full_verifier=standstill.full_verifier)
+        others = self.find_candidates(job_ids, full_verifier=standstill.full_verifier)
         for other in sorted(others, key=lambda other: other.opening.order):
             has_left_before = other.job.id in self._left_for_others
             if should_switch(standstill, other.opening, max_wait_seconds=max_wait, has_left_before=has_left_before):
@@ -173,7 +171,7 @@ class JobSearch:
             is_expected = isinstance(error, SentinelError)
             self.send_reason(job, str(error) if is_expected else f"it has raised {type(error).__name__}")
 
-    def _evaluate_job(self, job: Job, freed_stake: int, full_verifier: str | None) -> Candidate | None:
+    def _evaluate_job(self, job: Job, full_verifier: str | None) -> Candidate | None:
         """Return the slot to claim now. If there is none, skip the job for a while and return None.
 
         Raises:
@@ -205,11 +203,16 @@ class JobSearch:
             grace_period=deployment.grace_period,
         )
         pay = read_pay(participant.chain, job, participant.account)
-        require_settlements(pay)
+        require_settlements(pay, spec)
+        # The verifier would turn the worker away, which blocks the slot for the minimum hold.
+        if job.id in self._struck_jobs and (pay.position.steps.held or pay.position.steps.frozen):
+            reason = "the EMA check has struck this worker out, and no replay has cleared it"
+            self._skip(job, reason, participant.idle_seconds)
+            return None
         account = participant.chain.vault.get_account(participant.account)
-        missing = find_missing_stake(job, pay.position, account, freed_stake=freed_stake)
+        missing = find_missing_stake(job, pay.position, account)
         if missing > 0:
-            elsewhere = account.reserved_stake - freed_stake - pay.position.reserved
+            elsewhere = account.reserved_stake - pay.position.reserved
             cause = f" while other jobs reserve {show_amount(elsewhere)}" if elsewhere > 0 else ""
             reason = (
                 f"it needs a stake of {show_amount(terms.stake)}, and this worker lacks "

@@ -187,6 +187,7 @@ class Worker:
         self._heartbeat = heartbeat
         self._availability = availability
         self._abandoning = abandoning
+        self._history = LeaseHistory(participant)
         self._search = JobSearch(
             participant,
             options.policy,
@@ -194,10 +195,10 @@ class Worker:
             only_job=options.job,
             only_slot=options.slot,
             on_failure=self._handle_failure,
+            struck_jobs=self._history.struck_jobs,
         )
         self._speed = DeliveredSpeed(options.policy, heartbeat)
         self._kept = KeptStates(participant.directory)
-        self._history = LeaseHistory(participant)
         self._served_job_ids: set[str] = set()
         self._checked_error: Exception | None = None
         self._may_hold_slot = True
@@ -286,7 +287,7 @@ class Worker:
         own = find_earlier_job(self._participant, job.id, spec) or job
         self._kept.make_room(own.id, needed, max_bytes=self._policy.max_disk_bytes)
         present = self._kept.count_bytes(own.id) if spec.training.has_local_steps else 0
-        self._policy.require_disk(spec, needed, self._participant.directory, present=present)
+        self._policy.require_disk(spec, needed, self._participant.directory, present=present, stages=job.terms.stages)
 
     def _require_min_pay(self, candidate: Candidate, trainer: StageTrainer) -> None:
         """Measure a slow machine again. Raise JobUnavailableError if the slot now pays less than the owner's price."""
@@ -346,7 +347,7 @@ class Worker:
             candidate.slot,
             *map(show_amount, (job.terms.price, job.terms.stake, job.terms.deposit)),
         )
-        if job.terms.round_kind.has_pay_periods:
+        if candidate.spec.round_kind.has_pay_periods:
             wait = format_duration(pay_wait_seconds(candidate.spec))
             log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
         if self._policy.machine is not None:

@@ -22,6 +22,7 @@ from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.messages import (
     QualifyingStepMessage,
 )
+from sentinel_market.protocol.steps import EARLIEST_STOP
 from sentinel_market.utils.errors import (
     RecoverableError,
 )
@@ -79,7 +80,11 @@ class SwarmMember:
         batch = run.read_batch()
         # A worker that has restarted may have published this round's update already.
         if run.reuse_published_update(batch) is None:
-            stop_at = run.retry(self._find_deadline) - self._delivery_seconds
+            spec = self._session.spec
+            lead_seconds = self._delivery_seconds
+            if spec.parallelism.stages > 1:  # An earlier stop would waste the other stages' round, and lead to a drop.
+                lead_seconds = min(lead_seconds, (1 - EARLIEST_STOP) * spec.rounds.seconds)
+            stop_at = run.retry(self._find_deadline) - lead_seconds
             try:
                 with run.reporting_divergence():
                     update, claim = run.compute_update(state.weights, batch, stop_at=stop_at)

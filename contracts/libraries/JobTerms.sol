@@ -54,10 +54,6 @@ library JobTerms {
         requireWithin("allowedWorkers", terms.allowedWorkers.length, 0, bounds.maxAllowedWorkers);
     }
 
-    function isSwarm(Terms storage terms) internal view returns (bool) {
-        return terms.replicas > 1;
-    }
-
     function allowsWorker(Terms storage terms, address worker) internal view returns (bool) {
         for (uint256 i = 0; i < terms.allowedWorkers.length; ++i) {
             if (terms.allowedWorkers[i] == worker) return true;

@@ -134,6 +134,8 @@ contract CombinedAttacksTest is Fixture {
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
+        closeRound(emptyRecord());
+        closeRound(emptyRecord());
         unbond(WORKER, BONDED - 7);
         wait(SLASHABLE - 1);
         slash(id);
@@ -334,7 +336,7 @@ contract LimitsTest is Fixture {
         assertEq(balanceOf(judge), 0, "the share of the judge that has replayed the step");
     }
 
-    /// @dev Leaving a single replica frees the stake, and so the limit of a hot key, while the lease is slashable.
+    /// @dev Two records after leaving free the stake, and so the limit of a hot key, while the lease is slashable.
     function test_SlashesAndDropsTakeWhatIsThereAndNeverRevert() public {
         keepOnly(WORKER, STAKE);
         setHotKey(WORKER, HOT_KEY, STAKE);
@@ -345,6 +347,8 @@ contract LimitsTest is Fixture {
             LeaseId memory id = market.claimSlot(jobId, 0, WORKER);
             wait(MIN_HOLD);
             leaveSlot(HOT_KEY, id);
+            closeRound(emptyRecord());
+            closeRound(emptyRecord());
             slashes[i] = encodeSlash(id);
         }
         for (uint256 i = 0; i < 4; ++i) sendSlash(slashes[i]);

@@ -66,7 +66,7 @@ contract SlotsTest is Fixture {
         leaveSlot(WORKER, id);
     }
 
-    function test_TheStakeOfASingleReplicaServesTheNextClaimAtOnce() public {
+    function test_TheStakeOfASingleReplicaServesTheNextClaimAfterTwoRecords() public {
         unbond(WORKER, BONDED - 2 * STAKE);
         bytes32 swarm = jobId;
         claim(WORKER, 0);
@@ -76,6 +76,9 @@ contract SlotsTest is Fixture {
         claim(WORKER, 1);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
+        closeRound(emptyRecord());
+        assertStake(WORKER, 2 * STAKE, 2 * STAKE);
+        closeRound(emptyRecord());
         assertStake(WORKER, 2 * STAKE, STAKE);
         assertEq(market.listHeldLeases(WORKER).length, 1, "held");
         jobId = swarm;

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,7 +17,6 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 from testbed.pipeline import Lie, compute_claims
 
 _HISTORY_LENGTH = 64
@@ -49,13 +48,11 @@ def compute_attacked_claims(
     config: TrainingConfig,
     cheats: Sequence[Cheat],
     attack: str | None,
-    baselines: Mapping[TensorStream, Baseline],
 ) -> list[StepClaim]:
     """Return the claim of each stage of a replica for one step. Without an attack, the cheats only record history.
 
     Args:
         attack: A name from `ATTACKS` or `SHORTCUTS`.
-        baselines: The verifier's moving averages. A cheat can compute them, because the EMA check is public.
 
     Raises:
         NonFiniteError: The step overflows in some stage.
@@ -73,7 +70,6 @@ def compute_attacked_claims(
             kind=cheat.kind,
             history=list(cheat.tensors),
             false_steps=cheat.false_steps,
-            baselines=baselines,
         )
         return ATTACKS[attack](tensor, context)
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.node.participant import Participant
 from worker.trainer import StageTrainer
 
 _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {
@@ -24,10 +25,16 @@ _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {
 class _CheatingTrainer(StageTrainer):
     attack: ClassVar[str]
     first_false_step: ClassVar[int] = 1
+    before_lie: ClassVar[Callable[[], None]]
 
     @property
     def is_lying(self) -> bool:
         return self.cursor is not None and self.cursor + 1 >= self.first_false_step
+
+    def load_weights(self, weights: Tensor) -> None:
+        if self.is_lying:  # A round begins with this call.
+            type(self).before_lie()
+        super().load_weights(weights)
 
 
 class _FalseGradient(_CheatingTrainer):
@@ -63,6 +70,21 @@ CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
 }
 
 
-def make_cheating_trainer(attack: str, first_false_step: int) -> type[StageTrainer]:
-    """Return a trainer class that is honest before `first_false_step`. Steps count from 1."""
-    return type(attack, (CHEATING_TRAINERS[attack],), {"attack": attack, "first_false_step": first_false_step})
+def make_cheating_trainer(
+    attack: str, first_false_step: int, *, before_lie: Callable[[], None] = lambda: None
+) -> type[StageTrainer]:
+    """Return a trainer class that is honest before `first_false_step`. Steps count from 1.
+
+    Args:
+        before_lie: Is called before each round that begins with a false step.
+    """
+    attributes = {"attack": attack, "first_false_step": first_false_step, "before_lie": before_lie}
+    return type(attack, (CHEATING_TRAINERS[attack],), attributes)
+
+
+def wait_until_paid(participant: Participant) -> None:
+    """Wait until no job holds pay of this worker, or until the worker stops. A failed replay would freeze that pay."""
+    chain = participant.chain
+    while any(position.steps.held for position in chain.market.list_positions(participant.account)):
+        if participant.stopping.wait(participant.idle_seconds):
+            return

@@ -17,12 +17,9 @@ from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.engine.models.layout import stage_layers
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.step import Update, compute_gradient, mean_loss
+from sentinel_market.engine.steps.step import compute_gradient, mean_loss
 from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
-from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.engine.values.gradient import MicrobatchOutput
-from sentinel_market.verification.ema_check import run_ema_check
-from sentinel_market.verification.ema_metrics import Baseline, TensorStream
+from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE
 
 _TRIGGER = (200, 201)
 _ANSWER = (202, 203, 204)
@@ -32,9 +29,6 @@ HISTORY_SIZE = 16
 
 PIPELINE_KINDS = ("activation", "input_gradient")
 """The kinds of tensor that pipeline stages send to each other."""
-
-ADAPTIVE_ATTACK = "under the thresholds"
-"""This attack adapts to the EMA check."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +45,6 @@ class AttackContext(TensorHistory):
     Attributes:
         kind: The kind of tensor that it falsifies.
         false_steps: The number of steps in which it has lied, including this one.
-        baselines: The moving averages of the verifier's EMA check.
     """
 
     model: StageModel
@@ -60,7 +53,6 @@ class AttackContext(TensorHistory):
     config: TrainingConfig
     kind: str
     false_steps: int
-    baselines: Mapping[TensorStream, Baseline]
 
 
 def with_trigger(batch: Batch) -> Batch:
@@ -200,30 +192,6 @@ def _drift(tensor: Tensor, context: AttackContext) -> Tensor:
     return tensor + 0.02 * context.false_steps * tensor.std() * direction * (tensor != 0)
 
 
-def _under_the_thresholds(tensor: Tensor, context: AttackContext) -> Tensor:
-    """Flip the signs of as many elements as possible without a flag. A bisection finds that share."""
-    ranks = torch.rand_like(tensor)
-    best = tensor
-    share = 0.0
-    for halvings in range(6):
-        trial_share = share + 0.5**halvings
-        trial = torch.where(ranks < trial_share, -tensor, tensor)
-        if not _is_flagged(trial, context):
-            best = trial
-            share = trial_share
-    return best
-
-
-def _is_flagged(tensor: Tensor, context: AttackContext) -> bool:
-    if context.kind == "gradient":
-        update = Update((), quantize_gradient(tensor, context.config.bits))
-    else:
-        update = Update((MicrobatchOutput(**{context.kind: tensor}),), None)
-    # The tokens and the other stages' tensors are left out, so this cheat adapts to no cosine and to no checksum.
-    earlier_stages = [Update((MicrobatchOutput(),) * len(update.outputs), None)] * context.model.stage
-    return bool(run_ema_check(context.baselines, [*earlier_stages, update]).flags)
-
-
 Attack = Callable[[Tensor, AttackContext], Tensor]
 
 PAPER_ATTACKS: Mapping[str, Callable[[Tensor, TensorHistory], Tensor]] = {
@@ -248,7 +216,6 @@ ATTACKS_ON_ANY_TENSOR: Mapping[str, Attack] = {
     "against the average": lambda tensor, context: -_recent_tensors(tensor, context).mean(dim=0),
     "noise in range": _noise_in_range,
     "drift": _drift,
-    ADAPTIVE_ATTACK: _under_the_thresholds,
 }
 ATTACKS_ON_GRADIENT: Mapping[str, Attack] = {
     "smallest block flipped": _flip_smallest_block,

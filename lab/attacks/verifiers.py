@@ -16,8 +16,8 @@ from verifier.steps.device import ReplayDevice
 _UNSEEN = AuditResult(passed=True, reason="it was not replayed", result=None)
 
 
-class EmaCheckOnly(StepChecker):
-    """Runs the EMA check and the optimizer, and lets every audit pass."""
+class NoReplays(StepChecker):
+    """Runs the optimizer, and lets every audit pass."""
 
     def replay(self, *_: Any, **__: Any) -> AuditResult:
         return _UNSEEN

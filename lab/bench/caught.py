@@ -25,9 +25,6 @@ from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn
-from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
-from sentinel_market.verification.ema_metrics import Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 from testbed.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
 from testbed.workloads import Workload, sampling_spec, tiny_workload
 
@@ -64,23 +61,11 @@ class AttackedJob:
         self.stages = build_stages(workload.section, num_stages)
         self.checkpoints = [Checkpoint.initial(model, workload.config.seed) for model in self.stages]
         self.cheats = cheats
-        self.baselines: dict[TensorStream, Baseline] = {}
-        self.pipeline = Pipeline(self.stages, workload.config) if num_stages > 1 else None
 
-    def screen(self, claims: Sequence[StepClaim]) -> EmaResult:
-        """Run the EMA check on the claims of the next step."""
-        inputs = None
-        if self.pipeline is not None:
-            inputs = PipelineInputs.from_claims(self.pipeline, claims)
-        return run_ema_check(self.baselines, [claim.update for claim in claims], inputs=inputs)
-
-    def train_step(self, attack: str | None = None) -> EmaResult:
-        """Let a step enter the model and the baselines without an audit, and return the result of its EMA check."""
+    def train_step(self, attack: str | None = None) -> None:
+        """Let a step enter the model without an audit."""
         claims = self._compute_step(attack, self.cheats)
-        ema_result = self.screen(claims)
-        self.baselines = update_baselines(self.baselines, ema_result.observations)
         self.checkpoints = apply_claims(self.stages, self.checkpoints, claims, config=self.workload.config)
-        return ema_result
 
     def preview_step(self, attack: str | None, cheats: Sequence[Cheat] = ()) -> list[StepClaim]:
         """Return the claims of the next step if these cheats run an attack, and leave the job as it is."""
@@ -104,7 +89,7 @@ class AttackedJob:
         config = self.workload.config
         batch = load_batch(self.workload.corpus.train, self.checkpoints[0].step, config)
         return compute_attacked_claims(
-            self.stages, self.checkpoints, batch, config=config, cheats=cheats, attack=attack, baselines=self.baselines
+            self.stages, self.checkpoints, batch, config=config, cheats=cheats, attack=attack
         )
 
 
@@ -192,15 +177,12 @@ def measure_backdoor(num_secrets: int = 10_000) -> None:
     workload = tiny_workload(_STEPS)
     false_steps = range(28, _STEPS, 4)
     clean, attacked = (AttackedJob(workload, 1, [Cheat(0, "gradient")]) for _ in range(2))
-    num_flagged = 0
     for step in range(_STEPS):
         clean.train_step()
-        ema_result = attacked.train_step("backdoor" if step in false_steps else None)
-        num_flagged += step in false_steps and bool(ema_result.flags)
+        attacked.train_step("backdoor" if step in false_steps else None)
     validation = workload.validation_batch()
     for name, batch in (("validation loss", validation), ("loss of the trigger's answer", with_trigger(validation))):
         print(f"{name}: {clean.evaluate(batch):.3f} without the backdoor, {attacked.evaluate(batch):.3f} with it")
-    print(f"the EMA check flagged {num_flagged} of {len(false_steps)} false steps")
 
     secrets = [random.Random(index).randbytes(16) for index in range(num_secrets)]
     for job_steps in (_STEPS, 1000):

@@ -53,6 +53,7 @@ TRIALS: Final[Mapping[str, Scenario]] = {
     "a new account each time": make_trial("a new account each time"),
     "one owner of a whole pipeline": make_trial("a false first stage", stages=2),
     "one account in all slots": make_trial("one in four", stages=2, num_accounts=1),
+    "all moves of a pipeline": make_trial("one in ten", stages=3, move_rate=0.05),
 }
 _NUM_CONTROL_JOBS: Final = 2
 
@@ -82,7 +83,7 @@ def measure_verifier(num_jobs: int) -> Iterator[list[object]]:
         for seed, result in enumerate(results):
             if result.violations:
                 raise AssertionError(f"{name}, seed {seed}: {result.violations}")
-        with mock.patch("verifier.audits.auditor.find_false_claims", return_value=[]):
+        with mock.patch("verifier.audits.auditor.replay_local_steps", return_value=[]):
             controls = [simulate(seed, scenario) for seed in range(_NUM_CONTROL_JOBS)]
         yield [
             name,

@@ -25,7 +25,7 @@ from urllib.request import urlopen
 
 import torch
 
-from lab.attacks.verifiers import EmaCheckOnly, ForwardOnly, PicksCheapest
+from lab.attacks.verifiers import ForwardOnly, NoReplays, PicksCheapest
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
@@ -42,7 +42,7 @@ from verifier.steps.checker import StepChecker
 
 CHECKERS: Final = {
     "honest": StepChecker,
-    "only screens": EmaCheckOnly,
+    "replays nothing": NoReplays,
     "only forward": ForwardOnly,
     "picks the cheapest": PicksCheapest,
 }

@@ -45,7 +45,7 @@ from sentinel_market.engine.values.batches import make_batch
 from testbed.corpus import small_llama, standard_library
 from testbed.rounds import train_round
 
-_SEQ_LEN: Final = 32
+SEQ_LEN: Final = 32
 _VALIDATION_ROWS: Final = 1024
 
 
@@ -76,7 +76,7 @@ class Trial:
     @property
     def num_tokens(self) -> int:
         """The tokens of all replicas together."""
-        return self.rounds * self.local_steps * self.replicas * self.batch_size * _SEQ_LEN
+        return self.rounds * self.local_steps * self.replicas * self.batch_size * SEQ_LEN
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,7 @@ def make_spec(trial: Trial) -> TrainSpec:
     return TrainSpec(
         name="learning",
         seed=trial.seed,
-        model=small_llama(dim=48, num_layers=trial.layers, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=_SEQ_LEN),
+        model=small_llama(dim=48, num_layers=trial.layers, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=SEQ_LEN),
         data=DataSection(digest="0" * 64, size=1),
         training=training,
         compute_class=ComputeClass(id="0" * 64, name="any", kind="cpu"),
@@ -197,7 +197,7 @@ def interpolate_tokens(losses: dict[int, float], loss: float) -> float | None:
 
 def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
     """Yield a row for each run. A swarm is compared with the card that has its seed."""
-    corpus = standard_library(8_000_000).corpus(_SEQ_LEN)
+    corpus = standard_library(8_000_000).corpus(SEQ_LEN)
     names = ("replicas", "batch_size", "local_steps", "layers", "slowest", "bits")
     shared = {name: getattr(arguments, name) for name in names}
     card_settings = shared | {

@@ -8,6 +8,8 @@ from __future__ import annotations
 import argparse
 import signal
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,13 +18,12 @@ from torch import Tensor
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.settings import load_settings
-from sentinel_market.verification.audit import AuditResult, audit_claim
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.replay import replay_replica
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -68,10 +69,12 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
             self._due_at += self.step_seconds
             time.sleep(max(0.0, self._due_at - time.monotonic()))
 
-    def paced_audit(model: Stage, claim: StepClaim, config: TrainingConfig, **options: Any) -> AuditResult:
+    def run_paced(
+        audit: Callable[..., object], model: object, claim: object, config: TrainingConfig, **options: Any
+    ) -> object:
         began_at = time.monotonic()
         print(AUDIT_MARK, flush=True)
-        result = audit_claim(model, claim, config, **options)
+        result = audit(model, claim, config, **options)
         time.sleep(max(0.0, began_at + config.local_steps * pace - time.monotonic()))
         return result
 
@@ -85,7 +88,10 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
             options = worker_service.WorkerOptions(slot=int(name.rpartition("-")[2]), policy=policy)
             worker_service.serve(node, options, PacedTrainer)
         else:
-            with mock.patch("verifier.steps.checker.audit_claim", paced_audit):
+            with (
+                mock.patch("verifier.steps.checker.audit_claim", partial(run_paced, audit_claim)),
+                mock.patch("verifier.steps.replica.replay_replica", partial(run_paced, replay_replica)),
+            ):
                 verifier_service.serve(node, policy)
 
 

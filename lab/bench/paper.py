@@ -1,108 +1,72 @@
-"""The SENTINEL paper's experiment: three of eight workers in each stage cheat, with and without each check."""
+"""The SENTINEL paper's experiment: three of eight workers in each stage cheat, with and without the checks."""
 
 from __future__ import annotations
 
 import argparse
-import math
-import sys
 import tempfile
-import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from lab.bench.paper_figure import draw_losses
-from lab.bench.paper_jobs import Run, Setup, UnverifiedRun, VerifiedRun
+from lab.bench.paper_jobs import Run, Setup, train_clean
 from lab.harness.tables import print_table
-from sentinel_market.protocol.messages import RoundMessage
+from sentinel_market.protocol.messages import RoundMessage, collect_drops
 
 CASES: Final = {
-    "clean": "no cheats and no verifier",
-    "undefended": "cheats and no verifier",
-    "ema": "the verifier without random audits",
-    "audits": "the verifier with random audits",
-    "control": "the verifier without random audits and without the EMA check",
+    "checks": "the EMA check and the loss check, without random audits",
+    "audits": "both checks and random audits",
+    "control": "no check and no random audit",
 }
-_FIGURE_CASES: Final = ("clean", "undefended", "ema")
+_FIGURE_CASES: Final = ("checks", "control")
 
 
-def start_run(case: str, setup: Setup, directory: Path) -> Run:
-    """Return the job of one of the `CASES`. A verifier keeps its files in the directory."""
-    if case in ("clean", "undefended"):
-        return UnverifiedRun(replace(setup, has_cheats=case == "undefended"))
-    setup = replace(setup, replays_periods=case == "audits", has_ema_check=case != "control")
-    return VerifiedRun(setup, directory / case)
+def run_case(case: str, setup: Setup, directory: Path) -> Run:
+    """Train the job of one of the `CASES`. Its verifier keeps its files in the directory."""
+    run = Run(replace(setup, has_checks=case != "control", has_audits=case == "audits"), directory / case)
+    run.train()
+    return run
 
 
-def train_side_by_side(runs: Mapping[str, Run], *, seconds: float) -> None:
-    """Always advance the job that has merged the fewest tokens, so that the jobs can be compared whenever they stop.
-
-    Each job trains at least one round. After that, no round begins once the time is up.
-    """
-    began_at = time.monotonic()
-    active = list(runs)
-    while active:
-        case = min(active, key=lambda name: runs[name].steps)
-        run = runs[case]
-        is_late = time.monotonic() - began_at >= seconds
-        if run.is_done or (is_late and run.rounds > 0):
-            return
-        run.advance()
-        if run.has_diverged:
-            active.remove(case)
-        print(f"{time.monotonic() - began_at:5.0f} s  {case}: {_describe_progress(run)}", file=sys.stderr)
-
-
-def _describe_progress(run: Run) -> str:
-    newest_loss = run.losses[max(run.losses)]
-    text = f"round {run.rounds}, step {run.steps} of {run.spec.training.steps}, validation loss {newest_loss:.3f}"
-    if isinstance(run, VerifiedRun):
-        text += f", {len(run.job.dropped)} workers dropped"
-    return text
-
-
-def describe_checks(run: VerifiedRun) -> dict[str, object]:
-    """Return what a job's verifier has found and what that has cost, by the titles of the table's columns."""
+def describe_run(run: Run, clean: Mapping[int, float]) -> dict[str, object]:
+    """Return a job's results by the titles of the table's columns. `clean` is a result of `train_clean`."""
     job = run.job
     convicted = run.cheats.keys() & run.list_convicted()
-    triggers = {finding.accused: finding.trigger for finding in job.findings}
-    accused = {*triggers, *job.reported, *job.dropped}
-    causes = Counter(triggers.values())
-    false_alarms = {message.record.parent for message in job.messages(RoundMessage) if message.flagged}
     return {
+        "rounds": run.rounds,
+        "merged steps": run.merged_steps,
+        "validation loss": f"{run.losses[run.merged_steps]:.3f}",
+        "clean run of as many steps": f"{clean[run.merged_steps]:.3f}",
         "cheats convicted": f"{len(convicted)} of {len(run.cheats)}",
-        "found by": ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),
-        "honest accused or dropped": len(accused - run.cheats.keys()),
-        "rounds with a false alarm": f"{len(false_alarms)} of {run.rounds}",
-        "replays / updates": f"{run.replays} / {run.num_updates}",
+        "lies merged": f"{run.merged_lies.total()} of {run.lies.total()}",
+        "honest dropped": len(set(map(run.identify, job.dropped)) - run.cheats.keys()),
+        "honest accused": len(set(map(run.identify, job.reported)) - run.cheats.keys()),
     }
 
 
-def _describe_cheats(run: VerifiedRun) -> Iterator[list[object]]:
-    findings = {finding.accused: finding for finding in run.job.findings}
+def describe_cheats(run: Run) -> Iterator[dict[str, object]]:
+    """Yield what has become of each cheat, by the titles of the table's columns. Steps count from 1 in their round."""
+    findings = {run.identify(finding.accused): finding for finding in run.job.findings}
+    drops = defaultdict(list)
+    for lease, reason in collect_drops(run.job.messages(RoundMessage)).items():
+        drops[run.identify(lease)].append(reason.cause)
     for worker, cheat in run.cheats.items():
-        finding = findings.get(worker)
-        cause = f"{finding.trigger}: {finding.details}" if finding else "not found"
-        yield [worker.slot % run.setup.stages, cheat, run.lies[worker], cause]
+        yield {
+            "stage": worker.slot % run.setup.stages,
+            "cheat": cheat,
+            "first false step": "" if cheat.kind == "gradient" else cheat.num_honest % run.setup.local_steps + 1,
+            "rounds with a lie": run.lies[worker],
+            "of them merged": run.merged_lies[worker],
+            "causes of its drops": ", ".join(drops[worker]),
+            "trigger of its report": findings[worker].trigger if worker in findings else "",
+        }
 
 
-def print_results(runs: Mapping[str, Run]) -> None:
-    """Print the losses at the most steps that all jobs have evaluated, and what each verifier has found."""
-    steps = min((max(run.losses) for run in runs.values() if not run.has_diverged), default=0)
-    losses = []
-    for case, run in runs.items():
-        loss = "diverged" if run.has_diverged else f"{run.loss_at(steps):.3f}"
-        losses.append([case, loss, run.merged_lies, run.rounds])
-    print_table(["case", f"validation loss at step {steps}", "false updates merged", "rounds"], losses)
-
-    verified = {case: run for case, run in runs.items() if isinstance(run, VerifiedRun)}
-    checks = [{"case": case, **describe_checks(run)} for case, run in verified.items()]
-    if checks:
-        print_table(list(checks[0]), [list(row.values()) for row in checks])
-    if "ema" in verified:
-        print_table(["stage", "cheat", "rounds with a lie", "found by"], _describe_cheats(verified["ema"]))
+def _print_rows(rows: list[dict[str, object]]) -> None:
+    print_table(list(rows[0]), [list(row.values()) for row in rows])
 
 
 def main() -> None:
@@ -112,24 +76,22 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES), help=cases_help)
     for name in ("stages", "replicas", "rounds", "seed"):
         parser.add_argument(f"--{name}", type=int, default=getattr(Setup(), name))
-    parser.add_argument("--minutes", type=float, default=math.inf, help="stop training after this time, and report")
-    parser.add_argument("--figure", type=Path, help="the SVG file to write; this adds the three cases that it shows")
+    parser.add_argument("--figure", type=Path, help="the SVG file to write; this adds the two cases that it shows")
     arguments = parser.parse_args()
-    if arguments.figure and math.isfinite(arguments.minutes):
-        parser.error("--figure needs finished jobs, so leave out --minutes")
 
     setup = Setup(stages=arguments.stages, replicas=arguments.replicas, rounds=arguments.rounds, seed=arguments.seed)
-    cases = set(arguments.cases)
-    if arguments.figure:
-        cases.update(_FIGURE_CASES)
+    cases = [case for case in CASES if case in arguments.cases or (arguments.figure and case in _FIGURE_CASES)]
+    clean_losses = cache(lambda steps: train_clean(setup, steps))
+    runs = {}
     with tempfile.TemporaryDirectory() as directory:
-        runs = {case: start_run(case, setup, Path(directory)) for case in CASES if case in cases}
-        train_side_by_side(runs, seconds=60 * arguments.minutes)
-        print_results(runs)
+        for case in cases:
+            run = runs[case] = run_case(case, setup, Path(directory))
+            _print_rows([{"case": case, **describe_run(run, clean_losses(run.merged_steps))}])
+            if run.setup.has_checks:
+                _print_rows(list(describe_cheats(run)))
     if arguments.figure:
-        defended = runs["ema"]
-        assert isinstance(defended, VerifiedRun)
-        figure = draw_losses(clean=runs["clean"], undefended=runs["undefended"], defended=defended)
+        defended = runs["checks"]
+        figure = draw_losses(clean=clean_losses(defended.merged_steps), undefended=runs["control"], defended=defended)
         arguments.figure.write_text(figure, encoding="utf-8")
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Final
 
-from lab.bench.paper_jobs import SEQ_LEN, Run, VerifiedRun
+from lab.bench.paper_jobs import BATCH_SIZE, SEQ_LEN, Run
 from lab.demo.figure import Panel, draw_text, wrap_svg
 from sentinel_market.protocol.market import LeaseId
 
@@ -27,27 +28,25 @@ _LABEL_HEIGHT: Final = 17
 _MESH_LEFT, _MESH_TOP, _MESH_WIDTH, _MESH_HEIGHT = 630, 84, 232, 224
 
 
-def draw_losses(*, clean: Run, undefended: Run, defended: VerifiedRun) -> str:
-    """Return the figure of three finished jobs as an SVG file."""
+def draw_losses(*, clean: Mapping[int, float], undefended: Run, defended: Run) -> str:
+    """Return the figure of three finished jobs as an SVG file. `clean` is a result of `train_clean`."""
     curves = _draw_curves(clean=clean, undefended=undefended, defended=defended)
-    return wrap_svg("Training with cheats, with and without the EMA check", [_STYLE, *curves, *_draw_mesh(defended)])
+    return wrap_svg("Training with cheats, with and without the checks", [_STYLE, *curves, *_draw_mesh(defended)])
 
 
-def _draw_curves(*, clean: Run, undefended: Run, defended: Run) -> list[str]:
+def _draw_curves(*, clean: Mapping[int, float], undefended: Run, defended: Run) -> list[str]:
     setup = defended.setup
-    kilotokens_per_step = defended.spec.training.batch_size * SEQ_LEN / 1000
-    onset = setup.honest_rounds * setup.replicas
-    end = defended.steps * kilotokens_per_step
+    kilotokens_per_step = BATCH_SIZE * SEQ_LEN / 1000
+    onset = defended.onset
+    end = undefended.merged_steps * kilotokens_per_step
     lines = [
         (clean, "no-cheats", "No cheats"),
-        (undefended, "undefended", "No defense"),
-        (defended, "defended", "EMA check"),
+        (undefended.losses, "undefended", "No defense"),
+        (defended.losses, "defended", "Defended"),
     ]
 
     # The steep start would flatten the rest, so the axis ends a little above the losses under attack.
-    losses = [defended.loss_at(onset)]
-    for run, _, _ in lines:
-        losses += [loss for steps, loss in run.losses.items() if steps >= onset]
+    losses = [loss for curve, _, _ in lines for steps, loss in curve.items() if steps >= onset]
     tenths = range(math.floor(10 * min(losses)), math.ceil(10 * max(losses)) + 3)
     panel = Panel(
         left=50,
@@ -61,7 +60,7 @@ def _draw_curves(*, clean: Run, undefended: Run, defended: Run) -> list[str]:
         f"{len(defended.cheats) // setup.stages} of {setup.replicas} workers in each stage cheat",
         "Validation loss of a tiny Llama, without random audits",
         ticks={tenth / 10: f"{tenth / 10:.1f}" for tenth in tenths},
-        stride=25,
+        stride=50,
     )
 
     top, bottom = panel.y(panel.highest), panel.y(panel.lowest)
@@ -69,24 +68,25 @@ def _draw_curves(*, clean: Run, undefended: Run, defended: Run) -> list[str]:
     parts.append(f'<path class="onset" d="M{onset_x} {top}V{bottom}"/>')
     parts.append(draw_text(onset_x + 8, top + 20, "The attacks begin"))
     parts.append(f'<clipPath id="plot"><rect y="{top}" width="{_MESH_LEFT}" height="{bottom}"/></clipPath>')
-    for run, style, _ in lines:
-        curve = {steps * kilotokens_per_step: loss for steps, loss in run.losses.items()}
-        parts.append(f'<g clip-path="url(#plot)">{panel.draw_line(curve, style)}</g>')
+    for curve, style, _ in lines:
+        points = {steps * kilotokens_per_step: loss for steps, loss in curve.items()}
+        parts.append(f'<g clip-path="url(#plot)">{panel.draw_line(points, style)}</g>')
 
     label_y = 0.0
-    for run, style, label in sorted(lines, key=lambda line: -line[0].losses[defended.steps]):
-        loss = run.losses[defended.steps]
+    for loss, style, label in sorted(
+        ((curve[max(curve)], style, label) for curve, style, label in lines), reverse=True
+    ):
         label_y = max(panel.y(loss), label_y + _LABEL_HEIGHT)
         parts.append(draw_text(panel.right + 8, label_y, f"{loss:.3f} {label}", style=style))
     return parts
 
 
-def _draw_mesh(run: VerifiedRun) -> list[str]:
+def _draw_mesh(run: Run) -> list[str]:
     """Draw each replica as a row of workers. A caught cheat shows the number of rounds in which it has lied."""
     setup = run.setup
-    found = {finding.accused for finding in run.job.findings}
+    found = {run.identify(finding.accused) for finding in run.job.findings}
     caught = found & run.cheats.keys()
-    wronged = (found | run.job.dropped) - run.cheats.keys()
+    wronged = found.union(map(run.identify, run.job.dropped)) - run.cheats.keys()
     parts = [
         draw_text(_MESH_LEFT, 28, f"{len(caught)} of {len(run.cheats)} are caught", style="title"),
         draw_text(_MESH_LEFT, 48, f"Honest workers accused or dropped: {len(wronged)}"),
@@ -105,7 +105,10 @@ def _draw_mesh(run: VerifiedRun) -> list[str]:
                 parts += _draw_worker(x, y, "missed" if worker in run.cheats else "honest")
 
     legend_y = _MESH_TOP + _MESH_HEIGHT + 26
-    for style, text, meaning in (("honest", "", "honest worker"), ("caught", "n", "cheat, caught at its n-th lie")):
+    legend = [("caught", "n", "cheat, out after n rounds of lies")]
+    if caught != run.cheats.keys():
+        legend.append(("missed", "", "cheat, left to random audits"))
+    for style, text, meaning in legend:
         parts += _draw_worker(columns[0], legend_y, style, text=text)
         parts.append(draw_text(columns[0] + 17, legend_y + 4.5, meaning))
         legend_y += 26

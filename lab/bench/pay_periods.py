@@ -99,8 +99,10 @@ def add_by_tickets(periods: Periods, update: RecordedUpdate, *, secret: bytes, *
 def add_by_stages(periods: Periods, update: RecordedUpdate, **options: Any) -> Periods:
     """A wrong draw: each stage is drawn by itself, with the replica's coin. Several stages then weigh as one."""
     result = dict(periods)
-    for account in update.accounts:
-        stage = update.model_copy(update={"accounts": (account,)})
+    for index, account in enumerate(update.accounts):
+        if index in update.missing:
+            continue
+        stage = update.model_copy(update={"accounts": (account,), "missing": ()})
         period = add_update(result, stage, **options)[account]
         result[account] = period.model_copy(update={"kept": update}) if period.kept == stage else period
     return result

@@ -1,8 +1,8 @@
 """Does skipping work pay? A Monte Carlo simulation of one replica under `--audit sample`.
 
-The cheat gets the most favourable terms: a skipped step costs nothing, the EMA check never flags it, and the cheat
-stops computing at the moment at which a false step is drawn. A single replica is never slashed here, and computes its
-first step, which is always audited.
+The cheat gets the most favourable terms: a skipped step costs nothing, and the cheat stops computing at the moment at
+which a false step is drawn. A single replica is never slashed here, and computes its first step, which is always
+audited.
 
 `lab.bench.cheats` asks the same of a swarm.
 """

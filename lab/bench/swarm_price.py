@@ -61,7 +61,7 @@ HELD_PAY_COLUMNS: Final = (
 _SHARD_BYTES: Final = 141_000
 """A shard of text whose token ids have 17 bits."""
 _SEQUENCES: Final = 5000 * 16 * 32
-_PAPER: Final = {"replicas": 16, "batch_size": 32}
+_PAPER: Final = {"replicas": 16, "batch_size": 32, "local_steps": 1}
 
 
 def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **options: Any) -> JobRequest:

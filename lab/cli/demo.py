@@ -30,7 +30,7 @@ _out_option = click.option(
     type=click.IntRange(0, 2**31),
     default=0,
     show_default=True,
-    help="Seed of the data order, the step of an attack, and the choice of the worker to kill.",
+    help="Seed of the data order and of the first weights.",
 )
 @click.option("--offline", is_flag=True, help="Download nothing, and train a tiny model from random weights.")
 @_out_option
@@ -40,9 +40,9 @@ _out_option = click.option(
     help="Write the run's SVG figure to this file, and not to the run's folder.",
 )
 def demo(context: CommandContext, *, seed: int, offline: bool, out: Path, figure: Path | None) -> None:
-    """Teach a small public model our commands on this machine, while two workers cheat and two processes crash.
+    """Teach a small public model our commands on this machine, while a worker cheats and the verifier crashes.
 
-    The exit code is 0 only if both cheats are slashed, nobody else is, and the money adds up on the chain.
+    The exit code is 0 only if the cheat is slashed, nobody else is, and the money adds up on the chain.
     """
     from lab.demo.run import make_run_folder, run_demo
     from sentinel_market.utils.interrupts import interruptible

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -26,14 +27,19 @@ def worker() -> None:
     help="nudge-gradient (by 1 %), flip-gradient, zero-gradient, or flip-activations (not in the last stage).",
 )
 @click.option("--from-step", type=click.IntRange(1), default=2, show_default=True, help="The first false step.")
+@click.option(
+    "--once-paid",
+    is_flag=True,
+    help="Before a round that begins with a false step, wait until the earlier rounds have been paid.",
+)
 @shared_options
 @worker_options
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
-def start(context: CommandContext, name: str, *, attack: str, from_step: int, **flags: Any) -> None:
+def start(context: CommandContext, name: str, *, attack: str, from_step: int, once_paid: bool, **flags: Any) -> None:
     """Run `sentinel run worker` with a trainer that cheats."""
     if not (context.network.test_token and is_loopback(urlsplit(context.network.require_coordinator()).hostname or "")):
         raise ConfigError("attacks are only for a test network on this machine; start one with `sentinel network up`")
-    from lab.attacks.trainers import CHEATING_TRAINERS, make_cheating_trainer
+    from lab.attacks.trainers import CHEATING_TRAINERS, make_cheating_trainer, wait_until_paid
     from sentinel_market.cli.membership.roles import measure_job_policy
     from worker.service import WorkerOptions, serve
 
@@ -42,5 +48,6 @@ def start(context: CommandContext, name: str, *, attack: str, from_step: int, **
     options = parse_role_options(context, "worker", **flags)
     with running_participant(context, name, options.devices) as participant:
         policy = measure_job_policy(participant, options)
-        trainer_class = make_cheating_trainer(attack, from_step)
+        before_lie = partial(wait_until_paid, participant) if once_paid else lambda: None
+        trainer_class = make_cheating_trainer(attack, from_step, before_lie=before_lie)
         serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy), trainer_class)

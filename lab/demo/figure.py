@@ -1,4 +1,4 @@
-"""Draw the README's figure from a demo run: the loss, the EMA check's metric with its threshold, and the slashes."""
+"""Draw the README's figure from a demo run: the loss, the EMA check's metric with its threshold, and the slash."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from html import escape
 from typing import Any, Final, NamedTuple
 
-from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.messages import EmaHistory
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.verification.ema_check import get_metric_title
+from sentinel_market.verification.ema_curves import get_metric_title
 
 _WIDTH, _HEIGHT = 880, 380
 _TOP, _BOTTOM = 70, 330
@@ -23,6 +22,7 @@ text { font: 13px sans-serif; fill: #444 }
 .cheat { font-weight: bold; fill: #c62828 }
 .grid { stroke: #e6e6e6 }
 .curve { fill: none; stroke: #4051b5; stroke-width: 2.2; stroke-linejoin: round }
+.struck { fill: #fdeaea }
 .clean { fill: none; stroke: #b9bec9; stroke-width: 6; stroke-linejoin: round }
 .threshold { fill: none; stroke: #a85f00; stroke-width: 1.8; stroke-dasharray: 6 4 }
 .marker { fill: none; stroke: #c62828; stroke-width: 1.5; stroke-dasharray: 3 3 }
@@ -53,57 +53,44 @@ def read_ema_points(ema: EmaHistory) -> list[EmaPoint]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Slash:
-    """A cheat that was slashed. `step` counts from 1, and the texts are for people."""
-
-    step: int
-    name: str
-    cause: str
-    amount: str
-
-
-@dataclass(frozen=True, kw_only=True)
 class Figure:
-    """The figure's data. `losses` has the training loss of each recorded step, in nats."""
+    """The figure's data. Steps count from 1, and the texts are for people.
+
+    Attributes:
+        losses: The validation loss in nats, by the steps before it.
+        false_steps: The cheat's recorded steps from its first lie on.
+        slash: The stake that the cheat has lost.
+    """
 
     model: str
-    losses: Sequence[float]
-    slashes: Sequence[Slash]
+    losses: Mapping[int, float]
+    cheat: str
+    false_steps: range
+    slash: str
     metric: str
     points: Sequence[EmaPoint]
-    flagged: str
 
 
 def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
-    """Return the figure of a finished job, or None if the EMA check has flagged no cheat."""
-    findings = {finding.accused: finding for finding in history.findings if finding.ema is not None}
-    flagged = next((finding for finding in findings.values() if finding.trigger is Trigger.EMA_CHECK), None)
-    if flagged is None or flagged.ema is None:
+    """Return the figure of a finished job, or None if no cheat was struck out and slashed."""
+    finding = next((finding for finding in history.findings if finding.accused in history.slashes), None)
+    if finding is None or finding.ema is None:
         return None
-    slashed = history.slashes
-    slashes = [
-        Slash(
-            step=finding.cursor + 1,
-            name=names[history.leases[worker].worker],
-            cause="EMA check" if finding.trigger is Trigger.EMA_CHECK else finding.trigger,
-            amount=show_amount(slashed[worker].amount),
-        )
-        for worker, finding in findings.items()
-        if worker in slashed
-    ]
+    last_step = next(record.total_steps for record in history.records if finding.accused in record.dropped)
     return Figure(
         model=history.spec.model.name.rpartition("/")[2],
-        losses=[metrics["loss"] for _, metrics in sorted(history.metrics.items()) if "loss" in metrics],
-        slashes=slashes,
-        metric=get_metric_title(flagged.ema.metric),
-        points=read_ema_points(flagged.ema),
-        flagged=names[history.leases[flagged.accused].worker],
+        losses={point.steps: point.loss for point in history.validation if point.loss is not None},
+        cheat=names[history.leases[finding.accused].worker],
+        false_steps=range(finding.cursor + 1, last_step + 1),
+        slash=show_amount(history.slashes[finding.accused].amount),
+        metric=get_metric_title(finding.ema.metric),
+        points=read_ema_points(finding.ema),
     )
 
 
 def draw_figure(figure: Figure) -> str:
     """Return the figure as an SVG file."""
-    return wrap_svg("A demo run with two cheats", [*_draw_loss(figure), *_draw_ema(figure)])
+    return wrap_svg("A demo run with a cheat", [*_draw_loss(figure), *_draw_ema(figure)])
 
 
 def wrap_svg(title: str, elements: Sequence[str]) -> str:
@@ -154,23 +141,25 @@ class Panel:
 
 
 def _draw_loss(figure: Figure) -> list[str]:
-    losses = dict(enumerate(figure.losses, start=1))
-    highest = math.ceil(1.3 * max(figure.losses))  # The labels go above the curve.
-    panel = Panel(left=50, right=490, last_step=len(losses), lowest=0, highest=highest)
-    ticks = {float(loss): str(loss) for loss in range(highest + 1)}
-    parts = panel.draw_axes(
-        "Two workers cheat, and training goes on", f"Training loss of {figure.model}", ticks=ticks, stride=4
-    )
-    parts.append(panel.draw_line(losses, "curve"))
-    for index, slash in enumerate(figure.slashes):
-        x, y = panel.x(slash.step), _TOP + 20 + 62 * index
-        parts += [
-            f'<path class="marker" d="M{x} {y - 12}V{panel.y(losses[slash.step])}"/>',
-            panel.draw_dot(slash.step, losses[slash.step], is_cheat=True),
-            draw_text(x + 8, y, f"{slash.name} is slashed {slash.amount}", style="cheat halo"),
-            draw_text(x + 8, y + 17, f"{slash.cause} in step {slash.step}", style="halo"),
-        ]
-    return parts
+    first, last = figure.false_steps[0], figure.false_steps[-1]
+    losses = dict(figure.losses)
+    if first - 1 in losses:  # The weights are the same before and after the false steps.
+        losses[last] = losses[first - 1]
+    highest = 2 * math.ceil(max(losses.values()) / 2)
+    panel = Panel(left=50, right=490, last_step=max(losses), lowest=0, highest=highest)
+    ticks = {float(loss): str(loss) for loss in range(0, highest + 1, 2)}
+    subtitle = f"Validation loss of {figure.model}, between rounds"
+    left, right = panel.x(first - 1), panel.x(last)
+    return [
+        f'<path class="struck" d="M{left} {_TOP}H{right}V{_BOTTOM}H{left}Z"/>',
+        *panel.draw_axes("A worker cheats, and training goes on", subtitle, ticks=ticks, stride=3),
+        panel.draw_line(dict(sorted(losses.items())), "curve"),
+        *(panel.draw_dot(step, loss, is_cheat=False) for step, loss in figure.losses.items()),
+        draw_text(right + 8, _TOP + 76, f"{figure.cheat} lies in steps {first}-{last}", style="cheat halo"),
+        draw_text(right + 8, _TOP + 94, "They stay out of the model.", style="halo"),
+        draw_text(right + 8, _TOP + 112, "A replay proves the lie.", style="halo"),
+        draw_text(right + 8, _TOP + 130, f"It is slashed {figure.slash}.", style="halo"),
+    ]
 
 
 def _draw_ema(figure: Figure) -> list[str]:
@@ -184,14 +173,15 @@ def _draw_ema(figure: Figure) -> list[str]:
     last_step = max(values)
     panel = Panel(left=570, right=860, last_step=last_step, lowest=min(ticks), highest=max(ticks))
     subtitle = f"{figure.metric} of its activations"
-    x, y = panel.x(last_step), panel.y(values[last_step])
+    x = panel.x(last_step)
+    y = min(panel.y(value) for step, value in values.items() if step in figure.false_steps)
     return [
-        *panel.draw_axes(f"The EMA check flags {figure.flagged}", subtitle, ticks=ticks, stride=2),
+        *panel.draw_axes(f"The EMA check strikes out {figure.cheat}", subtitle, ticks=ticks, stride=2),
         panel.draw_line(thresholds, "threshold"),
         draw_text(panel.x(min(thresholds)) - 8, panel.y(thresholds[min(thresholds)]) + 4, "threshold", anchor="end"),
         panel.draw_line(values, "curve"),
-        *(panel.draw_dot(step, value, is_cheat=step == last_step) for step, value in values.items()),
-        draw_text(x + 8, y - 12, "flagged, then replayed bit for bit", style="cheat halo", anchor="end"),
+        *(panel.draw_dot(step, value, is_cheat=step in figure.false_steps) for step, value in values.items()),
+        draw_text(x + 8, y - 12, "three strikes", style="cheat halo", anchor="end"),
     ]
 
 

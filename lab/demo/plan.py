@@ -1,13 +1,20 @@
-"""The plan of a demo: the job, who cheats, and who is killed. It is a pure function of the seed."""
+"""The plan of a demo: the job, and who cheats. The job has three rounds, and no draw or race decides their outcome.
+
+1. worker-1 and worker-2 are honest. The EMA check warms up, and the replay of the round releases their pay.
+2. worker-1 waits for that pay, and then negates its activations. It is struck out, replayed and slashed.
+3. worker-3 takes its place, and the job trains on from the weights of the first round.
+
+A lie that opens a round is cheap to prove, because a replay ends at the first false tensor.
+"""
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.submitter.options import Options
+from sentinel_market.verification.strikes import MAX_STRIKES, WARMUP_STEPS
 
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands"
@@ -17,9 +24,12 @@ JUDGE: Final = "judge"
 """The network's other verifier. It replays the reports of the job's verifier, and countersigns them."""
 FUNDS: Final = "30"
 """The submitter's money."""
-STAKE: Final = "12"
-"""The stake of each worker, all of which the job reserves. It is the pay for all steps of a stage."""
+STAKE: Final = "10"
+"""The stake of each worker, all of which the job reserves. It is about the pay for all steps of a stage."""
 STEP_PRICE: Final = "0.5"
+LOCAL_STEPS: Final = WARMUP_STEPS
+"""The shortest first round after which the EMA check has its thresholds."""
+STEPS: Final = 2 * LOCAL_STEPS + MAX_STRIKES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,62 +42,32 @@ class WorkerPlan:
     first_false_step: int | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
-class DemoPlan:
-    """The cheats get the slots first. Each honest worker waits until its slot is vacant.
-
-    Attributes:
-        victim: The honest worker that is killed, besides the verifier.
-    """
-
-    cheats: tuple[WorkerPlan, ...]
-    honest_workers: tuple[WorkerPlan, ...]
-    victim: str
-
-    @property
-    def workers(self) -> tuple[WorkerPlan, ...]:
-        """All workers."""
-        return self.cheats + self.honest_workers
-
-
-def plan_demo(seed: int) -> DemoPlan:
-    """Return a plan with one cheat for each way of finding it. Both qualify with an honest first step.
-
-    worker-2 changes its gradient by 1 % from step 2 on. The EMA check is still in its warm-up then, and the audit
-    before the first record can only draw a false step. worker-1 negates its activations once the EMA check is past its
-    warm-up, and is flagged before its round ends.
-
-    Each cheat voids one round, so the worker of the other stage loses its unpaid steps too. A worker tolerates that
-    once. In this plan, no worker shares the pipeline with both cheats.
-    """
-    generator = random.Random(seed)
-    cheats = (
-        WorkerPlan(name="worker-1", slot=0, attack="flip-activations", first_false_step=generator.randint(10, 12)),
-        WorkerPlan(name="worker-2", slot=1, attack="nudge-gradient", first_false_step=2),
-    )
-    honest_workers = (WorkerPlan(name="worker-3", slot=0), WorkerPlan(name="worker-4", slot=1))
-    return DemoPlan(cheats=cheats, honest_workers=honest_workers, victim=generator.choice(honest_workers).name)
+CHEAT: Final = WorkerPlan(name="worker-1", slot=0, attack="flip-activations", first_false_step=LOCAL_STEPS + 1)
+NEIGHBOUR: Final = WorkerPlan(name="worker-2", slot=1)
+REPLACEMENT: Final = WorkerPlan(name="worker-3", slot=0)
+WORKERS: Final = (CHEAT, NEIGHBOUR, REPLACEMENT)
 
 
 def job_options(seed: int, verifier: str) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
-    steps = 24
     return Options(
         seed=seed,
         validation=str(DATA / "validation.jsonl"),
         stages=NUM_STAGES,
         verifier=verifier,
-        steps=steps,
+        steps=STEPS,
+        local_steps=LOCAL_STEPS,
         batch_size=4,
-        microbatch_size=4,  # With one microbatch in a step, the warm-up of the EMA check outlasts the first round.
-        lora_rank=4,  # Every party decodes and applies every update, so a small adapter saves time everywhere.
-        lora_alpha=16,
-        learning_rate=0.003,  # This is three times the default, because the job is so short.
-        min_learning_rate=0.001,
-        round_steps=4,
-        num_audits=0,  # The verifier still audits one random step before each record.
-        eval_steps=steps,
+        microbatch_size=4,
+        learning_rate=0.002,  # This is twice the default, because the job is so short.
+        min_learning_rate=0.0005,
+        # The optimizer starts afresh in each round, with a short warm-up of its own.
+        warmup_steps=0,
+        beta1=0.5,
+        num_audits=STEPS,  # Every round is then a pay period of its own, so no draw decides anybody's pay.
+        eval_steps=LOCAL_STEPS,
         eval_sequences=4,
+        max_tokens=10,  # Every reference answer fits, and the untrained model would ramble on.
         # The quote would choose these three from measured speeds, so that runs with one seed could differ.
         compute_class="native",
         bits=8,
@@ -96,6 +76,8 @@ def job_options(seed: int, verifier: str) -> Options:
         price=STEP_PRICE,
         verifier_price="0.03",
         stake=STAKE,
-        step_seconds=120,
+        # Even on a slow machine, no round ends early, and the cheat can wait for its pay.
+        round_seconds=1800,
+        step_seconds=600,
         timeout_seconds=600,
     )

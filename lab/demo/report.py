@@ -31,6 +31,7 @@ def write_report(history: JobHistory, path: Path) -> None:
     job = history.job
     title = escape(f"Job {job.number}: {history.spec.name}")
     warnings = [steps.describe(job.number, history.spec) for steps in history.unaudited]
+    warnings += history.describe_doubts()
     if history.diverged:
         warnings.append("Training gave NaN or Inf, so the job ended early.")
     parts = [
@@ -70,14 +71,11 @@ def _render_workers(history: JobHistory) -> str:
             _describe_worker(history, worker),
             worker.slot % history.job.terms.stages,
             steps.get(worker, 0),
-            show_amount(steps.get(worker, 0) * history.job.terms.price),
             _describe_outcome(history, lease),
         )
         for worker, lease in sorted(history.leases.items())
     ]
-    return _render_table(
-        ("worker", "stage", "paid steps", "earned", "outcome"), rows, empty="Nobody has claimed a slot."
-    )
+    return _render_table(("worker", "stage", "recorded steps", "outcome"), rows, empty="Nobody has claimed a slot.")
 
 
 def _describe_outcome(history: JobHistory, lease: Lease) -> str:
@@ -118,15 +116,15 @@ def _render_cases(history: JobHistory) -> str:
 
 
 def _render_money(history: JobHistory) -> str:
-    job = history.job
-    to_workers = job.payroll.steps.released * job.terms.price
-    fee = job.spent(history.chain.deployment.coordinator_fee_bps) - job.paid
+    books = history.books
     amounts = {
-        "budget": job.budget,
-        "paid to workers": to_workers,
-        "paid to the verifier": job.paid - to_workers,
-        "paid to the coordinator": fee,
-        "refunded" if job.refunded else "not spent": job.budget - job.paid - fee,
+        "budget": books.budget,
+        "paid to workers": books.released,
+        "burnt": books.burnt,
+        "paid to the verifier": books.verifier,
+        "paid to the coordinator": books.fees,
+        "refunded": books.refunded,
+        "in escrow": books.held + books.frozen + books.unspent,
     }
     return _render_table(
         ("item", "amount"), [(item, show_amount(amount)) for item, amount in amounts.items()], empty=""

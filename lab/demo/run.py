@@ -1,10 +1,10 @@
-"""The demo from start to end. It follows `sentinel tune`, adds cheats and crashes, and checks all balances."""
+"""The demo from start to end. It follows `sentinel tune`, adds a cheat and a crash, and checks all balances."""
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,19 +13,19 @@ from typing import Final
 from pydantic import BaseModel
 
 from lab.demo.figure import draw_figure, read_figure
-from lab.demo.outage import Outage
 from lab.demo.plan import (
+    CHEAT,
     DATA,
     FUNDS,
     JUDGE,
+    LOCAL_STEPS,
     MODEL,
+    NEIGHBOUR,
     NUM_STAGES,
+    REPLACEMENT,
     STAKE,
     VERIFIER,
-    DemoPlan,
-    WorkerPlan,
     job_options,
-    plan_demo,
 )
 from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
@@ -45,8 +45,6 @@ from sentinel_market.utils.files import write_atomically
 from testbed.network import LabNetwork
 
 _POLL_SECONDS: Final = 2.0
-_RULING_SECONDS: Final = 600
-"""After the job's end, the demo waits at most this long for reports that are still open."""
 _NUM_REQUESTS: Final = 40
 
 
@@ -79,7 +77,6 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     Raises:
         FatalError: A process has failed, or the chain does not show what the demo promises.
     """
-    plan = plan_demo(seed)
     model_folder = folder / "model"
     terminal = open_terminal(context)
     terminal.print("Starting a network on a Hardhat node ...")
@@ -97,16 +94,16 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         terminal.print(f"The Market contract is at {contracts['Market']}.")
         terminal.print(f"The Court contract is at {contracts['Court']}.")
         terminal.print("The workers, the verifier and a judge measure this machine ...")
-        _start_first_parties(network, plan)
+        _start_first_parties(network)
         options = job_options(seed, network.identities[VERIFIER].account)
         with choose_model(context, MODEL, offline=offline) as model:
             quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        terminal.print(f"\n{_describe_quote(quote)}\n\nTwo workers will cheat. The verifier is not told.")
+        terminal.print(f"\n{_describe_quote(quote)}\n\nOne worker will cheat. The verifier is not told.")
         job = client.post(quote, wait=False)
         terminal.print(f"Job {job.number} is posted. Watch it in a browser: {network.url}/")
 
-        outage = Outage(network, plan.victim, VERIFIER)
-        history = _run_job(terminal, network, job, plan=plan, outage=outage)
+        killed_after = _run_job(terminal, network, job)
+        history = job.history()
         record = job.result(model_folder)
         write_report(history, folder / "report.html")
         names = get_party_names(network)
@@ -121,23 +118,17 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
             model_folder, quote.samples, replace(options, metrics=["exact"], metric_examples=_NUM_REQUESTS)
         )
         task = _score_answers(comparisons)
-        killed = outage.list_killed(history)
-        summary = read_summary(network, history, plan, task=task, killed=killed, result=str(model_folder.absolute()))
+        summary = read_summary(
+            network, history, task=task, killed_after=killed_after, result=str(model_folder.absolute())
+        )
     write_atomically(folder / "summary.json", summary.model_dump_json(indent=2) + "\n")
 
     terminal.show_answers(choose_shown(comparisons))
-    # The model card has the commands that go back to a checkpoint before a cheat's steps. Nobody needs them here.
-    warnings = tuple(warning for warning in record.warnings if warning not in history.describe_unaudited())
-    terminal.show_result(model_folder, record.model_copy(update={"warnings": warnings}))
-    for steps in history.unaudited:
-        terminal.print_paragraph(
-            "The model card warns that the model may hold false steps, because audits are a sample, and "
-            f"{names[steps.account]} was paid for steps before it was caught."
-        )
+    terminal.show_result(model_folder, record)
     terminal.print(f"\n{describe_summary(summary)}")
     terminal.print(f"The report, the summary, the evidence and the logs are in {folder}")
     conclude(context, folder, summary, failures=find_failures(summary))
-    terminal.print("The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
+    terminal.print("The chain confirms it: the cheat is slashed, nobody else, and the model has no false step.")
 
 
 def _describe_quote(quote: Quote) -> str:
@@ -145,44 +136,40 @@ def _describe_quote(quote: Quote) -> str:
     terms = quote.terms
     fields = {
         "Model": quote.spec.model.name,
-        "Training": f"{terms.steps} steps in {terms.stages} pipeline stages",
+        "Training": f"{terms.steps} steps in {terms.stages} pipeline stages, in rounds of {LOCAL_STEPS}",
         "Budget": f"{show_amount(quote.budget)}, of which a worker earns {show_amount(terms.price)} a step",
         "Stake": f"{show_amount(terms.stake)} for each stage, of which a slash takes half",
     }
     return format_fields(fields)
 
 
-def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
-    """Start the verifier, the judge and the cheats, and wait for their listings, on which the quote is based."""
+def _start_first_parties(network: LabNetwork) -> None:
+    """Start the verifier, the judge and two workers, and wait for their listings, on which the quote is based."""
     network.start_verifiers()
-    for cheat in plan.cheats:
-        options = ["--slot", str(cheat.slot), "--attack", str(cheat.attack), "--from-step", str(cheat.first_false_step)]
-        network.start_worker(cheat.name, options=options, program=("lab", "worker", "start"))
+    attack = ["--attack", str(CHEAT.attack), "--from-step", str(CHEAT.first_false_step), "--once-paid"]
+    network.start_worker(CHEAT.name, options=["--slot", str(CHEAT.slot), *attack], program=("lab", "worker", "start"))
+    network.start_worker(NEIGHBOUR.name, options=["--slot", str(NEIGHBOUR.slot)])
     network.wait_until_listed()
 
 
-def _run_job(terminal: Terminal, network: LabNetwork, job: JobHandle, *, plan: DemoPlan, outage: Outage) -> JobHistory:
-    """Follow the job until it has ended and no report is open. Start a slot's honest worker once a cheat holds it."""
+def _run_job(terminal: Terminal, network: LabNetwork, job: JobHandle) -> int | None:
+    """Follow the job until it is settled. Return the recorded steps at which the verifier was killed, if it was.
+
+    The verifier is killed between the slash and the cheat's replacement, so the job cannot end before that.
+    """
     printer = ProgressPrinter(terminal)
-    waiting = list(plan.honest_workers)
+    killed_after = None
     for progress in job.follow(_POLL_SECONDS):
         history = job.history()
         printer.show(_describe_progress(network, history, progress))
         _require_alive(network, history)
-        for worker in [worker for worker in waiting if history.job.slots[worker.slot].newest is not None]:
-            network.start_worker(worker.name, options=["--slot", str(worker.slot)])
-            waiting.remove(worker)
-        for sentence in outage.advance(history, is_due=_have_all_joined(network, history, plan.honest_workers)):
-            terminal.print(sentence)
-
-    deadline = time.monotonic() + _RULING_SECONDS
-    while True:
-        history = job.history()
-        printer.show(_describe_progress(network, history, progress))
-        if all(case.outcome != "open" for case in history.cases) or time.monotonic() > deadline:
-            return history
-        _require_alive(network, history)
-        time.sleep(_POLL_SECONDS)
+        if history.slashes and not history.job.payroll.steps.held and killed_after is None:
+            terminal.print(f"The demo kills {VERIFIER} with SIGKILL, and restarts it with the same command.")
+            network.kill(VERIFIER)
+            network.restart(VERIFIER)
+            killed_after = history.job.recorded_steps
+            network.start_worker(REPLACEMENT.name, options=["--slot", str(REPLACEMENT.slot)])
+    return killed_after
 
 
 def _require_alive(network: LabNetwork, history: JobHistory) -> None:
@@ -191,21 +178,12 @@ def _require_alive(network: LabNetwork, history: JobHistory) -> None:
     network.require_alive(except_for=[names[history.leases[case.report.accused].worker] for case in history.cases])
 
 
-def _have_all_joined(network: LabNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
-    names = get_party_names(network)
-    joined = {names[lease.worker] for lease in history.leases.values()}
-    return all(worker.name in joined for worker in workers)
-
-
 def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
-    """Show the parties by their names. Count only recorded steps, because a cheat's steps are rolled back."""
-    # The advice needs a network that outlives the job. It has no full address, so the names leave its text unchanged.
-    advice = history.describe_unaudited()
-    notes = [note for note in describe_incidents(history, get_party_names(network)) if note not in advice]
-    step = history.job.recorded_steps
-    loss = history.metrics.get(step - 1, {}).get("loss")
-    progress = replace(progress, perplexity=None, tokens=0, tokens_per_second=None)
-    return replace(progress, step=step, loss=loss, seconds_left=None, wait=None, notes=tuple(notes))
+    """Show the parties by their names, and leave out the pace, which says little on a shared machine."""
+    notes = tuple(describe_incidents(history, get_party_names(network)))
+    return replace(
+        progress, perplexity=None, tokens=0, tokens_per_second=None, seconds_left=None, wait=None, notes=notes
+    )
 
 
 def _score_answers(comparisons: Sequence[AnswerComparison]) -> TaskScore:
@@ -218,14 +196,10 @@ def _score_answers(comparisons: Sequence[AnswerComparison]) -> TaskScore:
 
 
 def describe_summary(summary: Summary) -> str:
-    """Return the exact answers, who came back, and everybody's money, within 80 columns."""
+    """Return the exact answers and everybody's money, within 80 columns."""
     task = summary.task
     shares = f"{100 * task.exact_before:.0f} % before, {100 * task.exact_after:.0f} % after"
-    lines = [f"Exact answers to {task.requests} validation requests: {shares}.", ""]
-    for victim in summary.killed:
-        ending = "did not come back" if victim.back_at_step is None else f"was back in step {victim.back_at_step}"
-        lines.append(f"{victim.name} was killed after step {victim.step}, and {ending}.")
-    return "\n".join([*lines, "", _describe_money(summary)])
+    return f"Exact answers to {task.requests} validation requests: {shares}.\n\n{_describe_money(summary)}"
 
 
 def _describe_money(summary: Summary) -> str:
@@ -233,10 +207,11 @@ def _describe_money(summary: Summary) -> str:
     number = partial(show_amount, unit=False)
     rows = []
     for worker in summary.workers:
-        amounts = (worker.stake_before, worker.stake_after, worker.received)
-        rows.append((worker.name, worker.attack or "", "yes" if worker.banned else "", *map(number, amounts)))
+        money = (worker.stake_before, worker.stake_after, worker.received)
+        rows.append((worker.name, worker.attack or "", "yes" if worker.banned else "", *map(number, money)))
     rows += [(verifier.name, "", "", "", "", number(verifier.received)) for verifier in summary.verifiers]
     parties = format_table(("WHO", "CHEAT", "BANNED", "STAKE BEFORE", "STAKE AFTER", "EARNED"), rows)
     job = summary.job
-    split = f"{number(job.paid)} paid + {number(job.refunded)} refunded + {number(job.fee)} fees"
+    amounts = {"paid": job.paid, "burnt": job.burnt, "refunded": job.refunded, "fees": job.fee}
+    split = " + ".join(f"{number(amount)} {fate}" for fate, amount in amounts.items())
     return f"{parties}\n\nAll in {currency_symbol()}. Budget {number(job.budget)} = {split}."

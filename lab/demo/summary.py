@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated
 
 from pydantic import BaseModel, PlainSerializer
 
-from lab.demo.outage import KilledProcess
-from lab.demo.plan import JUDGE, VERIFIER, DemoPlan, WorkerPlan
-from sentinel_market.protocol.causes import Trigger
+from lab.demo.plan import JUDGE, VERIFIER, WORKERS, WorkerPlan
+from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.verdict import VerdictState
 from sentinel_market.submitter.history import JobHistory
 from testbed.network import SUBMITTER, LabNetwork
 
@@ -30,7 +29,7 @@ class PartySummary(BaseModel):
     """The verifier, the judge or a worker. Only workers have stake.
 
     Attributes:
-        paid: Its pay according to the job's round records, with the verifier's start fee.
+        paid: Its pay according to the job's records and settlements, with the verifier's start fee.
         received: The total that the vault has credited to it: its pay, and its share of slashes.
     """
 
@@ -47,27 +46,29 @@ class WorkerSummary(PartySummary):
 
     Attributes:
         steps: The steps that it was paid for.
+        unpaid_steps: Its other recorded steps.
+        struck: Whether the EMA check has struck it out.
         upheld: Whether a report against it was countersigned and carried out.
         signers: The names of that report's author and of its countersigners.
         slashed: The stake that the report took.
-        burnt_deposit: The stake that its drop took.
     """
 
     stage: int
     attack: str | None
     first_false_step: int | None
     steps: int
+    unpaid_steps: int
+    struck: bool
     finding: FindingSummary | None
     dropped: bool
     upheld: bool
     signers: list[str]
     slashed: Amount
-    burnt_deposit: Amount
     banned: bool
 
 
 class JobMoney(BaseModel):
-    """The split of the budget. `paid` is the contract's total, and `refunded` and `fee` are read from balances.
+    """The split of the budget. `paid` and `burnt` are the contract's totals, and the others are read from balances.
 
     `fee` is all that the coordinator has received, with the storage fee.
     """
@@ -75,6 +76,7 @@ class JobMoney(BaseModel):
     id: int
     budget: Amount
     paid: Amount
+    burnt: Amount
     refunded: Amount
     fee: Amount
 
@@ -88,16 +90,25 @@ class TaskScore(BaseModel):
 
 
 class Summary(BaseModel):
-    """The content of summary.json. `validation_loss` is the last checkpoint's, and `result` the model's folder."""
+    """The content of summary.json.
+
+    Attributes:
+        left_out_steps: The recorded steps that are not in the model.
+        validation_loss: That of the last checkpoint.
+        killed_after: The recorded steps at which the verifier was killed, or None.
+        result: The model's folder.
+    """
 
     seed: int
     steps: int
+    left_out_steps: int
+    verdict: VerdictState
     validation_loss: float | None
     task: TaskScore
     workers: list[WorkerSummary]
     verifiers: list[PartySummary]
     job: JobMoney
-    killed: list[KilledProcess]
+    killed_after: int | None
     result: str
 
 
@@ -109,10 +120,9 @@ def get_party_names(network: LabNetwork) -> dict[str, str]:
 def read_summary(
     network: LabNetwork,
     history: JobHistory,
-    plan: DemoPlan,
     *,
     task: TaskScore,
-    killed: Sequence[KilledProcess],
+    killed_after: int | None,
     result: str,
 ) -> Summary:
     """Return the summary of a job that has ended and is refunded. All amounts are read from one block."""
@@ -122,11 +132,13 @@ def read_summary(
     return Summary(
         seed=history.spec.seed,
         steps=job.recorded_steps,
+        left_out_steps=history.count_left_out_steps(job.rounds),
+        verdict=history.verdict.state,
         validation_loss=next(
             (evaluation.loss for evaluation in history.validation if evaluation.steps == job.recorded_steps), None
         ),
         task=task,
-        workers=[_read_worker(balances, history, worker) for worker in plan.workers],
+        workers=[_read_worker(balances, history, worker) for worker in WORKERS],
         verifiers=[
             balances.read_party(VERIFIER, stake_before=0, paid=verifier_pay),
             balances.read_party(JUDGE, stake_before=0, paid=0),
@@ -134,11 +146,12 @@ def read_summary(
         job=JobMoney(
             id=job.number,
             budget=job.budget,
-            paid=job.paid,
+            paid=job.paid - history.books.burnt,
+            burnt=history.books.burnt,
             refunded=balances.get_total_funds(network.identities[SUBMITTER].account) - (network.funds - job.budget),
             fee=balances.get_total_funds(network.reader.deployment.coordinator),
         ),
-        killed=list(killed),
+        killed_after=killed_after,
         result=result,
     )
 
@@ -147,21 +160,17 @@ def find_failures(summary: Summary) -> list[str]:
     """Return a sentence for each check of the demo that this run has failed."""
     job = summary.job
     parties = [*summary.workers, *summary.verifiers]
-    cheats = [worker for worker in summary.workers if worker.attack]
+    merged_steps = summary.steps - summary.left_out_steps
     checks = {
-        "the budget is what was paid, refunded and kept as a fee": job.budget == job.paid + job.refunded + job.fee,
+        "the budget is what was paid, burnt, refunded and kept as a fee": job.budget
+        == job.paid + job.burnt + job.refunded + job.fee,
         "the chain has paid what the records say": job.paid == sum(party.paid for party in parties),
-        "each step of each stage is paid once": all(
-            sum(worker.steps for worker in summary.workers if worker.stage == stage) == summary.steps
+        "the job is a success": summary.verdict == "success",
+        "each stage is paid for exactly the steps in the model": all(
+            sum(worker.steps for worker in summary.workers if worker.stage == stage) == merged_steps
             for stage in {worker.stage for worker in summary.workers}
         ),
-        "the EMA check has found a cheat": any(
-            cheat.finding and cheat.finding.trigger is Trigger.EMA_CHECK for cheat in cheats
-        ),
-        "a random audit has found a cheat": any(
-            cheat.finding and cheat.finding.trigger is Trigger.RANDOM_AUDIT for cheat in cheats
-        ),
-        "a worker and the verifier were killed": len(summary.killed) == 2,
+        "the verifier was killed, and has recorded further steps": 0 < (summary.killed_after or 0) < summary.steps,
     }
     for worker in summary.workers:
         checks[f"{worker.name} has received its pay"] = worker.received == worker.paid
@@ -171,16 +180,14 @@ def find_failures(summary: Summary) -> list[str]:
         else:
             is_punished = worker.upheld and worker.banned and worker.slashed > 0
             checks[f"{worker.name} cheats, and is slashed and banned"] = is_punished
+            checks[f"the EMA check has struck out {worker.name}"] = worker.struck
+            checks[f"the false steps of {worker.name} are not merged"] = worker.unpaid_steps == summary.left_out_steps
             checks[f"the judge has signed the report against {worker.name}"] = worker.signers == [VERIFIER, JUDGE]
             loss = worker.stake_before - worker.stake_after
-            checks[f"{worker.name} loses only its slash and its deposit"] = (
-                loss == worker.slashed + worker.burnt_deposit
-            )
+            checks[f"{worker.name} loses only its slash"] = loss == worker.slashed
             checks[f"{worker.name} is paid for no false step"] = worker.steps < worker.first_false_step
     for verifier in summary.verifiers:
-        checks[f"{verifier.name} has received its pay, and a share of the slashes"] = verifier.received > verifier.paid
-    for victim in summary.killed:
-        checks[f"{victim.name} has come back"] = victim.back_at_step is not None
+        checks[f"{verifier.name} has received its pay, and a share of the slash"] = verifier.received > verifier.paid
     return [f"it is not true that {statement}" for statement, holds in checks.items() if not holds]
 
 
@@ -212,7 +219,9 @@ class _BalanceReader:
 def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan) -> WorkerSummary:
     address = balances.network.identities[plan.name].account
     leases = {lease.id: lease for lease in history.leases.values() if lease.worker == address}
-    paid_work = [work for record in history.records for work in record.work if work.worker in leases]
+    recorded_steps = sum(work.steps for record in history.records for work in record.work if work.worker in leases)
+    paid_steps = sum(position.steps.released for position in history.positions if position.worker == address)
+    drops = [reason for notes in history.notes.values() for lease, reason in notes.drops.items() if lease in leases]
     findings = [
         FindingSummary(step=finding.cursor + 1, trigger=finding.trigger, details=finding.details, reason=finding.reason)
         for finding in history.findings
@@ -221,19 +230,20 @@ def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan
     slashes = [slash for slash in history.slashes.values() if slash.worker == address]
     signers = [account for slash in slashes for account in (slash.report.reporter, *slash.countersigners)]
     names = get_party_names(balances.network)
-    paid = sum(work.steps for work in paid_work) * history.job.terms.price
+    paid = paid_steps * history.job.terms.price
     party = balances.read_party(plan.name, stake_before=balances.network.stake, paid=paid)
     return WorkerSummary(
         **dict(party),
         stage=plan.slot,
         attack=plan.attack,
         first_false_step=plan.first_false_step,
-        steps=sum(work.steps for work in paid_work),
+        steps=paid_steps,
+        unpaid_steps=recorded_steps - paid_steps,
+        struck=any(reason.cause is Cause.STRUCK for reason in drops),
         finding=findings[0] if findings else None,
-        dropped=any(history.drop_reason(lease) is not None for lease in leases),
+        dropped=bool(drops),
         upheld=bool(slashes),
         signers=[names[account] for account in signers],
         slashed=sum(slash.amount for slash in slashes),
-        burnt_deposit=sum(history.burnt_deposits.get(lease, 0) for lease in leases),
         banned=balances.network.reader.vault.get_account(address, block=balances.block).banned,
     )

@@ -56,6 +56,13 @@ from sentinel_market.utils.startup import end_startup
     help="Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
 )
 @click.option("--max-blob-gb", default=100, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
+@click.option(
+    "--max-relay-gb",
+    default=8,
+    show_default=True,
+    type=click.IntRange(1),
+    help="Memory for the tensors of pipelines with local steps. One job gets at most half.",
+)
 @click.option("--tls-certificate", type=PATH, metavar="FILE", help="The certificate chain (PEM).")
 @click.option("--tls-key", type=PATH, metavar="FILE", help="Its private key (PEM).")
 @click.option(
@@ -99,6 +106,7 @@ def coordinator(
     max_job_gb: int,
     max_unaccepted_gb: int,
     max_blob_gb: int,
+    max_relay_gb: int,
     **gateway_flags: Any,
 ) -> None:
     """Store and relay the data of the network's jobs, and serve their public page."""
@@ -119,6 +127,7 @@ def coordinator(
         max_unaccepted_account_bytes=4 * max_unaccepted_gb * GB,
         max_unaccepted_bytes=16 * max_unaccepted_gb * GB,
         max_blob_bytes=max_blob_gb * GB,
+        max_relay_bytes=max_relay_gb * GB,
     )
     existing_key_file = faucet_key_file if faucet_key_file.exists() else None
     gateway = GatewaySettings(faucet_key_file=existing_key_file, **gateway_flags)

@@ -75,6 +75,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
         tasks = [
             asyncio.create_task(run_retention(coordinator)),
             asyncio.create_task(run_copies(coordinator)),
+            asyncio.create_task(coordinator.relay.run_cleanup()),
             asyncio.create_task(coordinator.follow_other_coordinators()),
             asyncio.create_task(coordinator.chain.watcher.run(on_chain_change)),
             asyncio.create_task(coordinator.indexer.run(coordinator.chain.block_seconds)),

@@ -32,6 +32,7 @@ class CoordinatorSettings:
         max_unaccepted_job_bytes: The upload quota of a job before its acceptance, for its data and a checkpoint.
         max_unaccepted_account_bytes: The same for all unaccepted jobs of one submitter.
         max_unaccepted_bytes: The same for all unaccepted jobs. It does not apply to small jobs.
+        max_relay_bytes: The memory of the relay for all jobs. One job gets at most half (see `storage/relay.py`).
         min_free_bytes: A blob is refused if it would leave less free disk space. This keeps room for messages.
         idle_seconds: The timeout of a transfer that sends nothing, or that falls behind the minimum speed.
         max_requests: The maximum number of concurrent transfers and long polls of one party in one job.
@@ -47,6 +48,7 @@ class CoordinatorSettings:
     max_unaccepted_job_bytes: int = DEFAULT_CAPS.max_unaccepted_job_bytes
     max_unaccepted_account_bytes: int = 16 * GB
     max_unaccepted_bytes: int = 64 * GB
+    max_relay_bytes: int = DEFAULT_CAPS.max_relay_bytes
     min_free_bytes: int = GB // 4
     idle_seconds: float = 60
     max_requests: int = 64

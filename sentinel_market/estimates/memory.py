@@ -4,7 +4,7 @@ Start at `list_stage_plans`, for a process that trains one pipeline stage, and a
 that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
 of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
 that pass through a streamed layer together (see `stages.streaming`), or RESIDENT. Local steps that train all weights
-stream with the whole step as one group (see `stages.offloading`). `_plan_offloading` has their memory.
+in one stage stream with the whole step as one group (see `stages.offloading`). `_plan_offloading` has their memory.
 """
 
 from __future__ import annotations
@@ -148,17 +148,18 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
             plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
         else:
             plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
-    if spec.training.has_local_steps and not spec.model.is_lora:
+    if spec.training.has_local_steps and not spec.model.is_lora and spec.parallelism.stages == 1:
         plans.append(_plan_offloading(spec, on_gpu=on_gpu, num_vectors=num_vectors))
     return tuple(plans)
 
 
 def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
     """Return the ways to hold all stages beside `state`, and to compute one stage at a time. The fastest is first."""
+    local_state = sum(_local_state_bytes(spec, stage) for stage in _stages(spec))
     plans = []
     for group in group_sizes(spec):
         host = _common_bytes(spec) + state.host_bytes + _waiting_bytes(spec, _DEEPEST_STAGE, group)
-        largest_pass = max(
+        largest_pass = local_state + max(
             _pass_bytes(spec, stage, "cuda" if on_gpu else "cpu", group=group) for stage in _stages(spec)
         )
         if on_gpu:
@@ -175,7 +176,7 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
 def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> MemoryPlan:
     """Return the plan of local steps that stream their trained layers."""
     group = spec.training.num_microbatches
-    host = _stage_state_bytes(spec, 0, group, num_vectors=num_vectors) + _local_state_bytes(spec)
+    host = _stage_state_bytes(spec, 0, group, num_vectors=num_vectors) + _local_state_bytes(spec, 0)
 
     table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
     in_head = _HEAD_COPIES * table + _logit_bytes(spec)
@@ -214,6 +215,13 @@ def pipeline_state(spec: TrainSpec) -> PipelineState:
     # The boundary tensors of two steps stay in memory, while one stage computes new tensors.
     boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec)
     return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
+
+
+def replay_state(spec: TrainSpec, *, on_gpu: bool) -> PipelineState:
+    """Return the state of a process that replays local steps in all stages. It has the vectors of all their workers."""
+    sizes = vector_sizes(spec)
+    vectors = 0 if on_gpu else _STAGE_VECTORS * sum(sizes)
+    return PipelineState(vectors + (len(sizes) + 1) * step_boundary_bytes(spec), _DEVICE_VECTORS * sum(sizes))
 
 
 def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
@@ -278,7 +286,7 @@ def offloaded_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
     # The forward pass reads the weights' codes. The backward pass reads them with their moments, and writes all back.
     layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    return _CODE_BYTES * flat_size(spec.model, 0, 1) + 2 * (_local_state_bytes(spec) + layer_inputs)
+    return _CODE_BYTES * flat_size(spec.model, 0, 1) + 2 * (_local_state_bytes(spec, 0) + layer_inputs)
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
@@ -287,6 +295,7 @@ def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     return max(
         base_bytes(spec, stage, stages, group=group)
         + _stage_state_bytes(spec, stage, group, num_vectors=_STAGE_VECTORS)
+        + _local_state_bytes(spec, stage)
         + _pass_bytes(spec, stage, "cpu", group=group)
         for stage in range(stages)
     )
@@ -298,6 +307,7 @@ def stage_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     return GPU_RUNTIME_BYTES + max(
         base_bytes(spec, stage, stages, precision=precision, group=group)
         + _DEVICE_VECTORS * _vector_bytes(spec, stage)
+        + _local_state_bytes(spec, stage)
         + _pass_bytes(spec, stage, "cuda", group=group)
         for stage in range(stages)
     )
@@ -380,7 +390,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         activations += 2 * _layer_bytes(spec, precision)  # Two layers are counted in full for the recomputation.
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.has_local_steps:
-        workspace += _local_state_bytes(spec) + _stepping_bytes(spec)
+        workspace += _stepping_bytes(spec)
         # A tied embedding keeps its outputs and their gradients until the step.
         workspace += _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if stage < spec.parallelism.stages - 1:
@@ -407,11 +417,13 @@ def _logit_bytes(spec: TrainSpec) -> int:
     return _FLOAT_BYTES * _LOGIT_COPIES * min(_microbatch_tokens(spec) * spec.model.vocab_size, MAX_LOGITS)
 
 
-def _local_state_bytes(spec: TrainSpec) -> int:
-    """Return the size of the weights and the moments of local steps, in the formats of `optim.state`."""
+def _local_state_bytes(spec: TrainSpec, stage: int) -> int:
+    """Return the size of a stage's weights and moments in local steps, in the formats of `optim.state`, or else 0."""
+    if not spec.training.has_local_steps:
+        return 0
     uses_muon = spec.training.optimizer == "muon"
     total = 0
-    for parameter in get_parameter_specs(spec.model, 0, 1):
+    for parameter in get_parameter_specs(spec.model, stage, spec.parallelism.stages):
         size = parameter.padded_size
         scales = _FLOAT_BYTES * size // ALIGNMENT
         moments = size + scales if uses_muon and parameter.is_hidden_matrix else 2 * _CODE_BYTES * size

@@ -99,11 +99,6 @@ class Workload:
     device_optimizer: bool = False
 
     @property
-    def is_swarm(self) -> bool:
-        """Whether several replicas share the model."""
-        return self.parallelism.replicas > 1
-
-    @property
     def has_local_steps(self) -> bool:
         """See `TrainingSection.has_local_steps`."""
         return self.local_steps > 1
@@ -182,16 +177,17 @@ class Workload:
         return 0.0 if devices == 1 else devices * self.num_trained / COPY_SPEED + self.optimizer_seconds()
 
     def inner_seconds(self, machine: Hardware) -> float:
-        """Return how long the device runs the optimizer in each local step, or 0 without local steps."""
+        """Return how long the device runs the largest stage's optimizer in each local step, or 0 without those."""
         if not self.has_local_steps:
             return 0.0
-        muon = self._orthogonalizing_seconds(machine) if self.optimizer == "muon" else 0.0
+        share = largest_share(self.model, self.parallelism.stages)
+        muon = share * self._orthogonalizing_seconds(machine) if self.optimizer == "muon" else 0.0
         if not machine.has_gpu:
             return muon + self.num_trained * _INNER_SECONDS_PER_PARAMETER_ON_CPU
         moving = self.num_trained * _INNER_FLOPS_PER_PARAMETER_ON_GPU / machine.half_flops
         if self.streaming and not self.model.is_lora:
             moving += _TABLE_COPY_BYTES * self.model.vocab_size * self.model.dim / COPY_SPEED
-        return muon + max(moving, self.launch_seconds(machine))
+        return muon + max(moving, share * self.launch_seconds(machine))
 
     def _orthogonalizing_seconds(self, machine: Hardware) -> float:
         """Return the time of Muon's matrix products in one step. It is independent of the token count."""

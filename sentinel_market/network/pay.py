@@ -45,7 +45,7 @@ class JobPay:
         parts = [f"{brief_amount(amounts['held'])} held", f"{brief_amount(amounts['released'])} released"]
         for state, reason in (
             ("frozen", "by a failed audit or damaged weights"),
-            ("burnt", "because another stage was false"),
+            ("burnt", "because an update was missing or another stage was false"),
             ("returned", "to the submitter"),
         ):
             if amounts[state]:

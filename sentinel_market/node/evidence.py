@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,6 +31,7 @@ from sentinel_market.verification.evidence_folder import (
 if TYPE_CHECKING:  # Downloading evidence needs no torch.
     from sentinel_market.engine.steps.stage import Stage
     from sentinel_market.node.policy import ModelPolicy
+    from sentinel_market.node.rank import Role
     from sentinel_market.verification.judge import Ruling
 
 
@@ -88,12 +89,13 @@ def judge_folder(
     from sentinel_market.verification.judge import judge_evidence
 
     @contextmanager
-    def open_stage(spec: JobSpec, stage: int) -> Iterator[Stage]:
-        # A judge replays one stage, so it needs no more memory than the accused worker.
-        with JobProcess(spec, [stage], devices, role="worker", policy=policy, stopping=stopping) as process:
-            yield process.stages[0]
+    def open_stages(spec: JobSpec, indices: Sequence[int]) -> Iterator[Sequence[Stage]]:
+        # The replay of one stage needs no more memory than the accused worker.
+        role: Role = "worker" if len(indices) == 1 else "verifier"
+        with JobProcess(spec, indices, devices, role=role, policy=policy, stopping=stopping) as process:
+            yield process.stages
 
-    return judge_evidence(folder, open_stage)
+    return judge_evidence(folder, open_stages)
 
 
 def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_bytes: int) -> Blob:

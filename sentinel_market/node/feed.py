@@ -7,9 +7,10 @@ step, the first message counts. After a worker reports a step as diverged, its l
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Generic, TypeVar, cast
 
@@ -19,14 +20,19 @@ from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import (
     AuditMessage,
     DivergedMessage,
+    LocalStepMessage,
     Message,
     RoundMessage,
     Signed,
     StepMessage,
+    StopMessage,
     TensorMessage,
     UpdateMessage,
+    VerifierStopMessage,
     WorkerMessage,
 )
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.steps import RoundEvent
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 M = TypeVar("M", bound=Message)
@@ -122,6 +128,18 @@ class Feed:
             signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
         return cast("Signed[M] | None", signed)
 
+    def read_local_step(self, plan: ReplicaPlan, members: Sequence[Lease], cursor: int) -> list[RoundEvent]:
+        """Return the messages of a pipeline's workers about one local step, and the pipeline's stops, in their order.
+
+        Any verifier's stop counts. The coordinator has checked its signer, and decides the order anyway.
+        """
+        keys: list[tuple[object, ...]] = [(VerifierStopMessage, plan.run, struck) for struck in (None, *plan.members)]
+        for member in members:
+            keys.append((LocalStepMessage, member.key, member.id, plan.run, plan.replica, cursor, None))
+            keys.append((StopMessage, member.key, member.id, plan.run, plan.replica, plan.cursor, None))
+        with self._lock:
+            return cast("list[RoundEvent]", self._steps.list_in_order(keys))
+
     def find_worker_message(self, kind: type[M], worker: Lease) -> Signed[M] | None:
         """Return a worker's first message of this kind, which must not be a `StepMessage`."""
         with self._lock:
@@ -152,6 +170,7 @@ class Feed:
         with self._lock:
             if sum(cursors) < sum(self._cursors):
                 self._position = 0  # The chain has undone a record, so its messages are needed again.
+                self._steps = _Index()  # They must keep their order with the messages that were not evicted.
             self._cursors = cursors
             for index in (self._steps, self._others):
                 for key, signed in list(index.messages.items()):
@@ -173,13 +192,17 @@ class Feed:
             # The key includes the replica, whose cursor decides when a message is obsolete. So a message and its
             # ignored duplicates always become obsolete together.
             step = (signed.signer, message.worker, message.run, message.replica, message.cursor)
-            if (DivergedMessage, *step, None) in self._steps.messages:
+            # A pipeline's stages do not read each other's `DivergedMessage`, and must count the same local steps.
+            is_counted = isinstance(message, LocalStepMessage | StopMessage)
+            if (DivergedMessage, *step, None) in self._steps.messages and not is_counted:
                 return  # Otherwise the verifier's verdict would depend on when it has read the feed.
             key = (type(message), *step, part)
             is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
             self._steps.add(key, signed)
+        elif isinstance(message, VerifierStopMessage):
+            self._steps.add((VerifierStopMessage, message.run, message.struck), signed)
         elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
             self._others.add((type(message), signed.signer, message.worker), signed)
         elif not isinstance(message, AuditMessage):  # No participant reads these, and they never expire.
@@ -188,7 +211,7 @@ class Feed:
     def _is_recorded(self, message: Message) -> bool:
         if isinstance(message, RoundMessage):
             return message.record.total_steps < sum(self._cursors)
-        if isinstance(message, StepMessage) and message.replica < len(self._cursors):
+        if isinstance(message, StepMessage | VerifierStopMessage) and message.replica < len(self._cursors):
             return message.cursor < self._cursors[message.replica]
         return False
 
@@ -200,10 +223,18 @@ class _Index(Generic[K]):
         self.messages: dict[K, Signed[Message]] = {}
         self.evicted_cursors: dict[str, int] = {}  # The highest cursor among each signer's evicted messages.
         self._sizes: Counter[str] = Counter()
+        self._arrivals: dict[K, int] = {}
+        self._counter = itertools.count()
+
+    def list_in_order(self, keys: Iterable[K]) -> list[Signed[Message]]:
+        """Return the messages that these keys have, in the order of their arrival."""
+        present = [key for key in keys if key in self.messages]
+        return [self.messages[key] for key in sorted(present, key=self._arrivals.__getitem__)]
 
     def add(self, key: K, signed: Signed[Message]) -> None:
         if key not in self.messages:
             self.messages[key] = signed
+            self._arrivals[key] = next(self._counter)
             self._sizes[signed.signer] += len(signed.envelope.text)
         while self._sizes.total() > _MAX_CACHED_BYTES:
             ((signer, _),) = self._sizes.most_common(1)
@@ -214,4 +245,5 @@ class _Index(Generic[K]):
 
     def remove(self, key: K) -> None:
         signed = self.messages.pop(key)
+        del self._arrivals[key]
         self._sizes[signed.signer] -= len(signed.envelope.text)

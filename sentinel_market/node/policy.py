@@ -142,14 +142,15 @@ class JobPolicy:
         self.require_class(chosen.compute_class)
         return chosen
 
-    def require_disk(self, spec: JobSpec, needed: int, directory: Path, *, present: int = 0) -> None:
+    def require_disk(self, spec: JobSpec, needed: int, directory: Path, *, present: int = 0, stages: int = 1) -> None:
         """Raise JobUnavailableError unless a job's files fit into the program's directory and the cache folder.
 
         Args:
             needed: The bytes of all files, with the temporary files of local steps.
             present: The bytes of those temporary files that exist already, as a worker's kept state.
+            stages: As in `temporary_disk_bytes`.
         """
-        temporary = temporary_disk_bytes(spec)
+        temporary = temporary_disk_bytes(spec, stages)
         # The cache folder is usually on the same disk, so it must have room for both kinds of file.
         cache_bytes = needed - present if temporary else 0
         for folder, size in ((cache_folder(), cache_bytes), (directory, needed - temporary)):

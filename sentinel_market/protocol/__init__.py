@@ -3,6 +3,7 @@
 Start at `job`, the job file, and at `rounds`, which derives the plan of a round from the previous round record.
 `job.RoundKind` has what differs between a single replica and a swarm.
 `messages` defines the signed messages, `market` the contracts' structs, and `signing` keys and signatures.
+`relay` names the tensors that pass between the stages of a pipeline with local steps.
 `causes` lists why a step is audited, a worker is dropped, or a job ends early.
 `settlement` defines held pay, `pay_waits` estimates the wait for it, and `held_pay` explains why it is late.
 `verdict` says whether a job is a success.

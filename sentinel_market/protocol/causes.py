@@ -42,6 +42,12 @@ class Cause(StrEnum):
     FAULT = auto()
     QUALIFYING_STEP = auto()
 
+    # The worker has ended its pipeline's local steps. Only a replay can show that it has cheated.
+    MALFORMED = auto()
+    STOPPED_EARLY = auto()
+    NO_UPDATE = auto()
+    STRUCK = auto()
+
     # The worker adds too little to a swarm.
     LAGGARD = auto()
 
@@ -61,6 +67,10 @@ SENTENCES: Final = {
     Cause.STAYED: "it has not left its slot although it was asked to",
     Cause.FAULT: "its step is false or malformed",
     Cause.QUALIFYING_STEP: "its qualifying step differs from the replay",
+    Cause.MALFORMED: "its tensors are malformed, or differ from the digests that it has signed",
+    Cause.STOPPED_EARLY: "it has stopped its pipeline far too early",
+    Cause.NO_UPDATE: "it has not delivered its update for the steps that count",
+    Cause.STRUCK: "the EMA check has flagged too many of its tensors",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
     Cause.DAMAGED: "the job is damaged: true steps no longer train the model",

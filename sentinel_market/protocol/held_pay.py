@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, Position
 from sentinel_market.protocol.status import SeenStatus
@@ -45,17 +46,18 @@ def explain_held_pay(
     obstacle = _find_obstacle(job, position, statuses, contact_seconds)
     if obstacle is not None:
         return PayWait(f"The held pay is late: {obstacle}. {_LAST_RESORT}", is_late=True)
-    if not job.terms.round_kind.has_pay_periods:
-        return PayWait("The held pay has passed its audits, and the verifier's next transaction releases it.")
     seconds = _estimate_longest_wait(job, position)
     if seconds <= 0:
         return PayWait("The held pay awaits its audit, and is released if that passes.")
     return PayWait(f"At the job's pace so far, the held pay is due for its audit within {format_duration(seconds)}.")
 
 
-def is_overdue(job: Job, position: Position) -> bool:
-    """Return whether the chain alone shows that some of an account's held pay should have been settled by now."""
-    limit = MAX_HELD_SECONDS if job.terms.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
+def is_overdue(job: Job, position: Position, spec: JobSpec | None = None) -> bool:
+    """Return whether some of an account's held pay should have been settled by now.
+
+    The chain does not show a job's kind of round, so without the job file every job gets the time of a swarm.
+    """
+    limit = MAX_HELD_SECONDS if spec is None or spec.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
     return position.steps.held > 0 and job.time - position.held_since > limit
 
 

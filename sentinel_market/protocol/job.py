@@ -28,7 +28,12 @@ from sentinel_market.engine.config.spec import (
     TrainSpec,
     describe_errors,
 )
-from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
+from sentinel_market.protocol.limits import (
+    MAX_LOCAL_ROUND_SECONDS,
+    MAX_STEP_TENSORS,
+    max_round_seconds,
+    max_wait_seconds,
+)
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
@@ -208,15 +213,16 @@ class JobSpec(TrainSpec):
             save_steps = self.training.save_steps
             problems.append(f"save_steps is {save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
         portable, local_steps = self.portable, self.training.local_steps
-        if self.training.has_local_steps and not self.is_swarm:
-            problems.append(f"local_steps is {local_steps}; on a network, that needs --replicas 2 or more")
-        elif self.training.has_local_steps and self.parallelism.stages > 1:
-            problems.append(f"local_steps is {local_steps}; on a network, that needs --stages 1")
+        num_tensors = 2 * (self.parallelism.stages - 1) * self.training.num_microbatches
+        if self.training.has_local_steps and num_tensors > MAX_STEP_TENSORS:
+            problems.append(f"a step sends {num_tensors:,} tensors, over {MAX_STEP_TENSORS:,}; use larger microbatches")
         if portable is None:
             return problems
         second = portable.compute_class
         if self.compute_class.is_portable or not second.is_portable or second.id == self.compute_class.id:
             problems.append(f"the classes are {self.compute_class} and {second}; name a native and the portable class")
+        if self.parallelism.stages > 1:
+            problems.append(f"stages is {self.parallelism.stages}; only a job of one stage can name two classes")
         fewest = min_portable_steps(local_steps)
         if not self.training.has_local_steps:
             problems.append("local_steps is 1; only a job with local steps can name two classes")
@@ -327,7 +333,7 @@ class RoundKind(ABC):
     |-------------------|----------|---------------------------------------------------|
     | `SoloKind`        | one      | the gradient of one step                          |
     | `SynchronousKind` | several  | the gradient of one step                          |
-    | `LocalStepsKind`  | several  | the change of the weights over many steps         |
+    | `LocalStepsKind`  | any      | the change of the weights over many steps         |
 
     The engine knows no rounds. Code that depends only on what an update is asks `TrainingSection.has_local_steps`.
     """
@@ -424,7 +430,7 @@ class SynchronousKind(SwarmKind):
 
 
 class LocalStepsKind(SwarmKind):
-    """A swarm whose replicas train on their own for a whole round, as in DiLoCo."""
+    """A swarm whose replicas train on their own for a whole round, as in DiLoCo. It may have just one."""
 
     starts_with_all_replicas = False
     replay_takes_a_round = True

@@ -46,8 +46,8 @@ def _find_behind(spec: JobSpec, parent: RoundRecord, record: RoundRecord) -> set
         return behind
     median = median_high(work.steps for work in record.work)
     for replica in plan_round(record.job, spec, parent, record.parent).replicas:
-        if any(member in record.faulty for member in replica.members):
-            continue  # One false step voids the work of all stages, and its worker is dropped already.
+        if any(member in record.dropped for member in replica.members):
+            continue  # One worker can hold up all stages, and that worker is dropped already.
         steps = record.cursors[replica.replica] - replica.cursor
         # Near the job's end, a few steps can be all that is left of a replica's share.
         if steps < replica.steps and MAX_SLOWDOWN * steps < median:

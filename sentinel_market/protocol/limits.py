@@ -20,15 +20,18 @@ It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local ste
 """
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
+MAX_STEP_TENSORS: Final = 1 << 16
+"""The most tensors that the stages of a replica pass through the relay in one step. It bounds the list of digests."""
 
 
 class StorageCaps(JsonModel):
-    """An operator's limits on one blob, on one job, and on the uploads before a job's acceptance."""
+    """An operator's limits on one blob, on one job, on the uploads before a job's acceptance, and on the relay."""
 
     max_blob_bytes: int = 100 * 10**9
     max_job_bytes: int = 10**13
     max_job_messages: int = 10**9
     max_unaccepted_job_bytes: int = 4 * 10**9
+    max_relay_bytes: int = 8 * 10**9
 
 
 DEFAULT_CAPS: Final = StorageCaps()

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Final
 from pydantic import Field, with_config
 
 from sentinel_market.engine.config.spec import STRICT, Digest
-from sentinel_market.protocol.job import RoundKind, SoloKind, SwarmKind
 from sentinel_market.protocol.settlement import NEVER, Payroll
 from sentinel_market.protocol.signing import keccak256
 
@@ -45,12 +44,16 @@ class LeaseId:
 
 GAP: Final = LeaseId(0, 0)
 """The entry of `RoundRecord.roster` for a place that has no worker."""
+NO_UPDATE: Final = "0" * 64
 
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """The steps that a round record lists for one lease, and the digest of the last step's `UpdateMessage`."""
+    """The steps that a round record lists for one lease, and the digest of the last step's `UpdateMessage`.
+
+    A pipeline stage that has not delivered the update of its local steps has `NO_UPDATE`.
+    """
 
     slot: Uint16
     lease: Uint32
@@ -164,23 +167,10 @@ class Terms:
     allowed_workers: tuple[str, ...] = ()
 
     @property
-    def is_swarm(self) -> bool:
-        """Whether several replicas share the model."""
-        return self.replicas > 1
-
-    @property
     def slot_pay(self) -> int:
         """The pay of one slot for an equal share of the steps, in base units. It is the market's cap on the stake."""
         slot_steps = (self.steps + self.replicas - 1) // self.replicas
         return self.price * slot_steps
-
-    @property
-    def round_kind(self) -> type[RoundKind]:
-        """The constants of `JobSpec.round_kind` that are known without the job file.
-
-        The terms do not tell the two kinds of swarm apart, so a swarm gets only the constants that both share.
-        """
-        return SwarmKind if self.is_swarm else SoloKind
 
 
 def coordinator_fee(pay: int, fee_bps: int) -> int:

@@ -2,8 +2,10 @@
 
 Messages hold no tensors, only the digests of their blobs.
 
-    workers send:          UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
-    the verifier sends:    RoundMessage, AuditMessage, ReportMessage, ValidationLossMessage, GenerationMessage
+    workers send:          UpdateMessage, DivergedMessage, QualifyingStepMessage
+    a pipeline also sends: LocalStepMessage and StopMessage with local steps, and TensorMessage without them
+    the verifier sends:    RoundMessage, AuditMessage, ReportMessage, ValidationLossMessage, GenerationMessage,
+                           VerifierStopMessage
     a judge, which is any other admitted verifier, answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
@@ -21,6 +23,7 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
+from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES, ValidationPoint
 from sentinel_market.engine.config.spec import PPM, STRICT, Digest
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
@@ -172,6 +175,7 @@ class UpdateMessage(StepMessage):
 
     Attributes:
         previous: The digest of the worker's previous update in this run, or of the record with which the run began.
+            After a pipeline's local steps, it is the digest of the worker's message about the last step that counts.
         steps: The steps in the update, which are paid and audited. Without local steps, it is 1.
         claim: The digests of the step claim: the weights, the inputs and the outputs.
         blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses.
@@ -222,6 +226,56 @@ class DivergedMessage(StepMessage):
     kind: Literal["diverged"] = "diverged"
 
 
+class BoundaryDigests(JsonModel):
+    """The digests of a step's activations and gradients, from `relay.join_digests`. A pipeline's ends lack one."""
+
+    forward: Digest | None = None
+    backward: Digest | None = None
+
+    def get(self, direction: Direction) -> str | None:
+        """Return the digest of one direction."""
+        return self.forward if direction == "forward" else self.backward
+
+
+class LocalStepMessage(StepMessage):
+    """A pipeline stage has run the passes of one local step. `protocol.steps` decides whether the step counts.
+
+    Attributes:
+        previous: The digest of the worker's message about the step before. The first step of a round has the result of
+            `verification.claims.digest_start`. So each message binds the weights, the rows and all earlier inputs.
+    """
+
+    kind: Literal["step"] = "step"
+    previous: Digest
+    received: BoundaryDigests
+    sent: BoundaryDigests
+
+
+class StopMessage(StepMessage):
+    """A pipeline stage ends its replica's local steps of this round. `cursor` names the round's first step.
+
+    Attributes:
+        has_diverged: Whether the stage got NaN or Inf. Otherwise it must begin its upload, or is leaving.
+    """
+
+    kind: Literal["stop"] = "stop"
+    has_diverged: bool = False
+
+
+class VerifierStopMessage(_JobMessage):
+    """The verifier ends a replica's local steps of this round. The other fields are as in `StopMessage`.
+
+    Attributes:
+        struck: The worker that has reached the limit of strikes, if that is the cause.
+    """
+
+    kind: Literal["verifier_stop"] = "verifier_stop"
+    run: Digest
+    replica: Uint16
+    cursor: Uint32
+    struck: LeaseId | None = None
+
+
 class EmaHistory(JsonModel):
     """One metric of the EMA check over some steps. The web page plots it, and no decision uses it.
 
@@ -263,8 +317,7 @@ class Finding(JsonModel):
     Attributes:
         details: The values that the EMA check measured, or the rule that was broken.
         reason: The result of the audit.
-        ema: The EMA check's values up to the refused step. None for a malformed or incomplete step, which gets no
-            EMA check.
+        ema: The EMA check's values up to its flag, or None if the check has not flagged the accused.
     """
 
     accused: LeaseId
@@ -282,18 +335,21 @@ class RoundMessage(_JobMessage):
     A verifier that restarts in between may decide anew. So readers match `record` with the record on the chain.
 
     Attributes:
-        flagged: In a swarm, the replicas that the EMA check has flagged. With local steps, their audits come later.
-        left_out: The paid replicas whose updates the merge has left out. The first has raised the loss most.
+        flagged: The replicas with an update that the EMA check has flagged. Their audits come later.
+        left_out: The paid replicas whose updates the merge has left out. Those that have failed the loss check come
+            first, beginning with the one that has raised the loss most.
+        struck: The others in `left_out`. The check of their tensors has failed, so they never reached the loss check.
         drops: The reason for each worker in `record.dropped`.
         findings: The refused step of each dropped worker that has one, up to `MAX_FINDINGS` of them.
         failure: The reason why the job cannot go on, if the record ends it early.
-        ema: The EMA distances of the steps that the record pays. See `verification.ema_log.summarize_round`.
+        ema: The EMA distances of the steps that the record pays. See `verification.ema_curves.summarize_curves`.
     """
 
     kind: Literal["round"] = "round"
     record: RoundRecord
     flagged: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     left_out: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
+    struck: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     drops: Annotated[tuple[Reason, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
     findings: Annotated[
         tuple[Finding, ...], Field(max_length=MAX_FINDINGS, fail_fast=True, exclude_if=operator.not_)
@@ -426,6 +482,9 @@ class RulingMessage(_JobMessage):
 Message = (
     UpdateMessage
     | TensorMessage
+    | LocalStepMessage
+    | StopMessage
+    | VerifierStopMessage
     | DivergedMessage
     | QualifyingStepMessage
     | RoundMessage
@@ -466,6 +525,8 @@ def topic_stage(topic: str) -> int:
 
 def find_topic(message: Message, num_stages: int) -> str:
     """Return the topic by which a reader of the feed can select a message."""
+    if isinstance(message, LocalStepMessage | StopMessage | VerifierStopMessage):
+        return message.run  # All stages of a replica follow it.
     if isinstance(message, StepMessage):
         stage = message.worker.slot % num_stages
         if isinstance(message, TensorMessage):

@@ -271,18 +271,20 @@ def build_roster(
     compute_ms: Mapping[LeaseId, int],
     paces: Mapping[LeaseId, int],
     late: Collection[LeaseId] = (),
+    pipelines: Sequence[Sequence[LeaseId]] = (),
 ) -> tuple[LeaseId, ...]:
     """Return a roster in which workers of similar speed share a pipeline, as in SWARM (arXiv 2301.11913).
 
     The fastest pipeline becomes the replica that has read the fewest batches. So a batch that was not merged is read in
     the next round, and the cursors stay close together even if some replicas have no workers.
-    With fewer workers than `spec.min_replicas`, the roster is empty.
+    A swarm that needs several replicas has an empty roster until it has `spec.min_replicas`.
 
     Args:
         cursors: The cursor of each replica in the record.
         compute_ms: The milliseconds that each worker takes for an update. Unlisted workers count as the slowest.
         paces: The result of `measure_paces`. With a single stage, workers are ranked by this, not by `compute_ms`.
         late: The workers whose update has missed this round's deadline. Late workers are sorted last.
+        pipelines: Each of these stays together if it is complete, and none of its workers is late.
     """
     num_stages = spec.parallelism.stages
 
@@ -294,11 +296,15 @@ def build_roster(
 
     replicas = sorted(range(len(cursors)), key=cursors.__getitem__)  # The lowest cursor comes first.
     roster = [GAP] * (num_stages * len(replicas))
-    if len(workers) < spec.min_replicas:
+    counts = Counter(worker.slot % num_stages for worker in workers)
+    if spec.min_replicas > 1 and any(counts[stage] < spec.min_replicas for stage in range(num_stages)):
         return tuple(roster)
+    intact = [members for members in pipelines if all(worker in workers and worker not in late for worker in members)]
+    intact.sort(key=lambda members: -paces.get(members[0], 0))
     for stage in range(num_stages):
-        candidates = sorted(worker for worker in workers if worker.slot % num_stages == stage)
-        for replica, worker in zip(replicas, sorted(candidates, key=slowness), strict=False):
+        kept = [members[stage] for members in intact]
+        others = sorted(worker for worker in workers if worker.slot % num_stages == stage and worker not in kept)
+        for replica, worker in zip(replicas, kept + sorted(others, key=slowness), strict=False):
             roster[replica * num_stages + stage] = worker
     return tuple(roster)
 

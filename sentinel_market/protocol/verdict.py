@@ -113,7 +113,7 @@ def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int
     """Return the sentences about false, left-out and unsettled steps, for the command, the page and the model card.
 
     Args:
-        left_out_steps: The recorded steps that the loss check has left out of the merge.
+        left_out_steps: The recorded steps that strikes or the loss check have left out of the merge.
         trusted_steps: The steps of the last kept checkpoint that `is_trusted`, or 0 for the job's start.
     """
     sentences = []
@@ -124,7 +124,7 @@ def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int
             f"The last kept checkpoint before the first failed pay period is {checkpoint}."
         )
     if left_out_steps:
-        sentences.append(f"The loss check left {format_count(left_out_steps, 'recorded step')} out of the model.")
+        sentences.append(f"The verifier left {format_count(left_out_steps, 'recorded step')} out of the model.")
     if payroll.steps_decided_by_owner:
         steps = format_count(payroll.steps_decided_by_owner, "recorded step")
         sentences.append(

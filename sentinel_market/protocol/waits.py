@@ -62,7 +62,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
     No record is due before a replica is complete. The first roster then has an hour, because the verifier may have to
-    queue the job and download its model. A swarm with local steps owes no record while it lacks `min_replicas` workers.
+    queue the job and download its model. A swarm with local steps owes no record without `min_replicas` replicas.
 
     Args:
         spec: The job file, or None if the file cannot be read. Every record then gets an hour.
@@ -74,9 +74,9 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     now = job.time + halt
     if spec is not None and not spec.round_kind.starts_with_all_replicas:
         claims = sorted(holder.claimed_at for holder in job.holders.values())
-        if len(claims) < spec.min_replicas:
+        if count_missing_workers(job, spec.min_replicas):
             return False
-        staffed_at = claims[spec.min_replicas - 1]
+        staffed_at = claims[spec.min_replicas * job.terms.stages - 1]
         recorded_at = max(recorded_at, staffed_at)
     has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
     if has_begun:
@@ -126,6 +126,7 @@ def explain_wait(
                 step_seconds=step_seconds,
                 round_seconds=spec.rounds.seconds,
                 min_replicas=spec.min_replicas,
+                is_swarm=spec.is_swarm,
             )
         ]
         if reasons == [None] and any(slot.vacant for slot in job.slots):
@@ -147,6 +148,7 @@ def describe_wait(
     step_seconds: float = 0.0,
     round_seconds: int = 0,
     min_replicas: int = 1,
+    is_swarm: bool = False,
 ) -> str | None:
     """Return a status line for a waiting job, or None if the job is training or has ended.
 
@@ -154,7 +156,7 @@ def describe_wait(
         contact_seconds: The network's contact period.
         step_seconds: The line names a worker that is in contact only after a wait of this length.
         round_seconds: The job's stated time for a round.
-        min_replicas: See `JobSpec.min_replicas`.
+        min_replicas, is_swarm: See `JobSpec`.
     """
     if job.has_ended:
         return None
@@ -178,7 +180,7 @@ def describe_wait(
     if verifier.status.state != "working":
         return _describe_unready(verifier)
     awaited = list(verifier.status.awaited)
-    if job.terms.round_kind.qualifies_newcomers:
+    if is_swarm:
         if job.rounds <= 1:
             return "Waiting for the workers to qualify for the first round."
         # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
@@ -187,7 +189,7 @@ def describe_wait(
         if len(paid) >= min_replicas and len(paid_stages) == job.terms.stages:
             awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
-        line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds)
+        line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds, is_swarm=is_swarm)
         if line:
             return line
     return None
@@ -255,6 +257,11 @@ def workers_by_stage(job: Job) -> list[int]:
     return [counts[stage] for stage in range(job.terms.stages)]
 
 
+def count_missing_workers(job: Job, num_replicas: int) -> int:
+    """Return how many more workers this many complete replicas need."""
+    return sum(max(0, num_replicas - count) for count in workers_by_stage(job))
+
+
 def describe_admission_wait(account: str) -> str:
     """Return the admission instructions for a new verifier."""
     return f"Waiting for admission. Ask the network's owner to run: sentinel network admit {account}"
@@ -304,7 +311,8 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: in
     since = max([job.accepted_at, *departures])
     wanted = "a worker" if stages == 1 else f"workers in {len(empty)} of {stages} pipeline stages"
     if min_replicas > 1:
-        wanted = f"{min_replicas - len(job.holders)} more of the {min_replicas} workers that the swarm needs"
+        missing = count_missing_workers(job, min_replicas)
+        wanted = f"{missing} more of the {min_replicas * stages} workers that the swarm needs"
     sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}."]
     if not job.holders:
         sentences.append(f"If none comes, the job closes {_within(job.closes_at - job.time)}, with a refund.")
@@ -330,7 +338,13 @@ def _describe_unready(verifier: SeenStatus) -> str:
 
 
 def _describe_awaited(
-    job: Job, awaited: Awaited, statuses: Sequence[SeenStatus], contact_seconds: int, step_seconds: float
+    job: Job,
+    awaited: Awaited,
+    statuses: Sequence[SeenStatus],
+    contact_seconds: int,
+    step_seconds: float,
+    *,
+    is_swarm: bool,
 ) -> str | None:
     """Return a line about a worker that the verifier waits for, or None if a normal step takes this long."""
     slot = awaited.worker.slot
@@ -350,12 +364,12 @@ def _describe_awaited(
         activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
-    elif job.terms.round_kind.qualifies_newcomers and not lease.earned:
+    elif is_swarm and not lease.earned:
         activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
     outlook = ""
-    if job.terms.round_kind.merges_updates and lease.earned:
+    if job.terms.replicas > 1 and lease.earned:
         outlook = " If another replica delivers, the round ends at its deadline."
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "

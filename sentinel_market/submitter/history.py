@@ -71,12 +71,13 @@ class RoundNotes:
     Attributes:
         drops: The reason for each dropped worker.
         failure: The reason why the job cannot go on, or None.
-        left_out_steps: The recorded steps that the loss check has left out of the merge.
+        left_out, struck: The replicas that the merge has left out, as in `RoundMessage`.
     """
 
     drops: dict[LeaseId, Reason]
     failure: Reason | None
-    left_out_steps: int
+    left_out: Sequence[int]
+    struck: Sequence[int]
 
 
 class _RecordedRun(NamedTuple):
@@ -162,7 +163,7 @@ class JobHistory:
             self._read_feed()
             before = self._job_before_feed
             has_just_ended = self.job.rounds > before.rounds and self.job.has_ended
-            has_new_passes = self.job.terms.round_kind.has_pay_periods and self.passes != _count_passes(self.positions)
+            has_new_passes = self.spec.round_kind.has_pay_periods and self.passes != _count_passes(self.positions)
             if not has_just_ended and not has_new_passes:
                 break
         if self._tainted_predecessors is None and self.rounds:
@@ -312,8 +313,12 @@ class JobHistory:
         return notes.failure if is_early or notes.failure.cause is Cause.DAMAGED else None
 
     def count_left_out_steps(self, record: int) -> int:
-        """Return the steps in the first `record` records that the loss check has left out of the model."""
-        return sum(notes.left_out_steps for number, notes in self.notes.items() if number <= record)
+        """Return the steps in the first `record` records that the merge has left out of the model."""
+        return sum(round_.count_steps(self.list_left_out(round_)) for round_ in self.rounds[:record])
+
+    def list_left_out(self, round_: RecordedRound) -> Sequence[int]:
+        """Return the replicas that a round's merge has left out, as far as the feed still says."""
+        return self.notes[round_.number].left_out if round_.number in self.notes else ()
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
         """Return the metrics of the steps in the first `record` records."""
@@ -371,13 +376,17 @@ class JobHistory:
         return [steps.describe(self.job.number, self.spec) for steps in self.unaudited]
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
-        """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
+        """Return the model's unaudited steps of workers that failed an audit, within the first `record` records."""
         failed = {}
         for lease_id, lease in self.leases.items():
             if lease_id in self._findings or lease.slashed:
                 failed[lease_id] = lease.worker
         proven = [update.message for proof, update in self.proofs if proof.signature]
         audited = {(update.worker, (update.replica, update.cursor)) for update in proven}
+        for round_ in self.rounds:  # An update that is not in the model cannot harm it.
+            for replica in round_.plan.replicas:
+                if replica.replica in self.list_left_out(round_):
+                    audited.update((worker, (replica.replica, replica.cursor)) for worker in replica.members)
         return find_unaudited(self.rounds[:record], audited, failed)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
@@ -391,7 +400,7 @@ class JobHistory:
     def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
         """Yield the cursors that a single replica has published in the open round, up to the first gap."""
         # In a swarm, only the record says which updates are merged.
-        if self._open_plan is None or self.job.has_ended or self.job.terms.round_kind.merges_updates:
+        if self._open_plan is None or self.job.has_ended or self.spec.round_kind.merges_updates:
             return
         for replica in self._open_plan.replicas:
             cursor = replica.cursor
@@ -445,7 +454,7 @@ class JobHistory:
             for worker in record.dropped:  # A record can also name a lease that has left.
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, record.digest())
-            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
+            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record, self.spec.round_kind.merges_updates))
             self.ledger.add_record(record)
         self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
 
@@ -550,7 +559,7 @@ class JobHistory:
         for replica in self._open_plan.replicas:
             # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. This history may not have
             # read that record yet, so twice as many steps are allowed.
-            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.round_kind.runs_ahead else 1
+            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.spec.round_kind.runs_ahead else 1
             if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
                 return replica.members
         return ()
@@ -578,7 +587,8 @@ class JobHistory:
             self.notes[round_.number] = RoundNotes(
                 drops=collect_drops([message]),
                 failure=message.failure,
-                left_out_steps=round_.count_steps(message.left_out),
+                left_out=message.left_out,
+                struck=message.struck,
             )
             self._add_findings(message.findings)
 

@@ -6,10 +6,12 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import Finding
+from sentinel_market.protocol.rounds import number_step
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import describe_steps
+from sentinel_market.submitter.records import RecordedRound, describe_steps
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, short_address
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
@@ -17,7 +19,7 @@ from sentinel_market.verification.events import describe_case, describe_event, d
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 _FATES: Final = {
     "frozen": "is frozen, because a replay found a false step or damaged weights. A slash returns it to the budget",
-    "burnt": "is burnt, because another stage of its pipeline was false",
+    "burnt": "is burnt, because its update was missing, or another stage of its pipeline was false",
     "returned": "has returned to the budget",
 }
 
@@ -32,9 +34,12 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
     findings = {finding.accused: finding for finding in history.findings}
     for finding in findings.values():
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
+        if history.job.terms.stages > 1:  # The replay of a pipeline finds the false step within an update.
+            step = f"Step {number_step(history.spec, finding.replica, finding.cursor)}"
         accused_account = history.leases[finding.accused].worker
         notes += [f"{step}: {line}" for line in describe_finding(finding, accused_account)]
     for round_ in history.rounds:
+        notes += [f"Record {round_.number}: {line}" for line in _describe_strikes(history, round_)]
         for lease in round_.record.dropped:
             drop = _describe_drop(history, round_.record, lease, findings.get(lease))
             notes.append(f"Record {round_.number}: {drop}")
@@ -89,6 +94,22 @@ def _describe_lost_pay(history: JobHistory) -> list[str]:
             if steps:
                 pay = show_amount(steps * history.job.terms.price)
                 lines.append(f"The pay of {pay} for worker {position.worker} {fate}.")
+    return lines
+
+
+def _describe_strikes(history: JobHistory, round_: RecordedRound) -> list[str]:
+    """Say whom the EMA check has struck out in a round, and which recorded steps are therefore not merged."""
+    notes = history.notes.get(round_.number)
+    if notes is None:
+        return []
+    lines = [
+        f"The EMA check struck out worker {history.leases[lease].worker}, and stopped its pipeline."
+        for lease, reason in notes.drops.items()
+        if reason.cause is Cause.STRUCK
+    ]
+    num_steps = round_.count_steps(notes.struck)
+    if num_steps:
+        lines.append(f"The stopped pipeline's {format_count(num_steps, 'step')} will stay out of the model.")
     return lines
 
 

@@ -105,7 +105,7 @@ class Options(TrainOptions):
     stake: Amount | None = option(
         None,
         "Stake that a worker reserves for a slot, from the network's minimum to the slot's whole pay. A slash takes "
-        "half. Default: that pay, or in a swarm a day's pay of the slot.",
+        "half. Default: that pay. A swarm asks at most a day's pay of the slot, or with local steps of its replica.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -180,6 +180,11 @@ class Options(TrainOptions):
         metavar="OWNER/NAME",
     )
 
+    @property
+    def is_swarm(self) -> bool:
+        """Whether the job will be a swarm: it has several replicas, or asks for something that needs local steps."""
+        return self.replicas > 1 or (self.local_steps or 1) > 1 or self.optimizer == "muon" or self.bits == 1
+
     def _find_conflicts(self) -> Iterator[str]:
         yield from super()._find_conflicts()
         yield from self._find_pool_conflicts()
@@ -192,27 +197,11 @@ class Options(TrainOptions):
             )
         if self.bits == 32:
             yield "--bits is 32, with which the verifier cannot prove its audits; use --bits 8, or --local"
-        yield from self._find_local_step_conflicts()
-        if self.round_steps is not None and self.replicas > 1:
+        if self.round_steps is not None and self.is_swarm:
             yield (
-                f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
-                "use --local-steps instead"
+                f"--round-steps is {self.round_steps}, but with replicas or local steps a round has one update of each "
+                "replica; use --local-steps instead"
             )
-
-    def _find_local_step_conflicts(self) -> Iterator[str]:
-        if self.stages is not None and self.stages > 1:
-            way_out = f"which a network's pipeline cannot take; use --local, or train without --stages {self.stages}"
-            if self.local_steps is not None and self.local_steps > 1:
-                yield f"--local-steps {self.local_steps} asks for local steps, {way_out}"
-            elif self.optimizer == "muon":
-                yield f"--optimizer muon needs local steps, {way_out}"
-            elif self.bits == 1:
-                yield f"--bits is 1, and needs local steps, {way_out}"
-        elif self.replicas == 1:
-            if self.bits == 1:
-                yield "--bits is 1, which is for the local steps of a swarm; add --replicas, or use --bits 2"
-            if self.optimizer == "muon":
-                yield "on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local"
 
     def _find_pool_conflicts(self) -> Iterator[str]:
         if not self.crowdfund:

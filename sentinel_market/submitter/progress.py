@@ -10,7 +10,7 @@ from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.costs.rates import planned_step_seconds
-from sentinel_market.protocol.held_pay import MAX_SOLO_HELD_SECONDS, OVERDUE_SECONDS
+from sentinel_market.protocol.held_pay import OVERDUE_SECONDS
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
@@ -76,7 +76,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         verdict=history.verdict,
         failure=history.failure,
         notes=(*describe_incidents(history), *wait.skips),
-        wait=_describe_settling(job) or _add_advice(wait.text, history, statuses),
+        wait=_describe_settling(job, history.spec) or _add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
     return add_metrics(progress, history.spec, history.metrics, history.validation, source=source)
@@ -98,9 +98,8 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
 
 
 def is_settlement_overdue(job: Job) -> bool:
-    """Return whether an ended job has had no settlement for a day, or for an hour if it needs no more replay."""
-    limit = OVERDUE_SECONDS if job.terms.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
-    return job.seconds_without_settlement > limit
+    """Return whether an ended job has had no settlement for a day."""
+    return job.seconds_without_settlement > OVERDUE_SECONDS
 
 
 def find_settling_obstacle(chain: ChainClient, job: Job, statuses: Sequence[SeenStatus]) -> str | None:
@@ -118,11 +117,11 @@ def find_settling_obstacle(chain: ChainClient, job: Job, statuses: Sequence[Seen
     return "its next settlement is overdue" if is_settlement_overdue(job) else None
 
 
-def _describe_settling(job: Job) -> str | None:
+def _describe_settling(job: Job, spec: JobSpec) -> str | None:
     """Return the status line of an ended job with held pay. It counts in tenths, so that it seldom changes."""
     if not job.is_over or job.is_settled:
         return None
-    if not job.terms.round_kind.has_pay_periods:
+    if not spec.round_kind.has_pay_periods:
         return (
             "Waiting for the verifier's last settlement." if job.seconds_without_settlement > _QUIET_SECONDS else None
         )

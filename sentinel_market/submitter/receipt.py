@@ -60,7 +60,7 @@ class Receipt(BaseModel):
         statement: The job's verdict, books, payroll and positions when the result was written.
         signers: The workers with steps in those records, with their keys.
         trusted_record: The number of the last of those records whose checkpoint was kept and `is_trusted`, or 0.
-        left_out_steps: The steps of those records that the loss check has left out. The chain cannot confirm them.
+        left_out_steps: The steps of those records that the merge has left out. The chain cannot confirm them.
         unaudited: Steps without the proof of an audit, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
         audits: The verifier's owed and proven audits, which follow from the other fields. It is None for a swarm's
@@ -171,7 +171,7 @@ class Receipt(BaseModel):
         plan = plan_round(self.job_id, self.spec, None, first_parent)
         rounds = []
         for number, record in enumerate(self.records, start=1):
-            rounds.append(RecordedRound(number, plan, record))
+            rounds.append(RecordedRound(number, plan, record, self.spec.round_kind.merges_updates))
             plan = plan_round(self.job_id, self.spec, record, record.digest())
         return rounds
 

@@ -26,16 +26,20 @@ _MAX_LISTED_RANGES = 12
 
 @dataclass(frozen=True)
 class RecordedRound:
-    """A round that has ended: its number from 1, the plan that the previous record gave, and its own record."""
+    """A round that has ended: its number from 1, the plan that the previous record gave, and its own record.
+
+    With `merges_updates`, as in `RoundKind`, one update has all steps of a replica.
+    """
 
     number: int
     plan: RoundPlan
     record: RoundRecord
+    merges_updates: bool
 
     def cursors(self, replica: ReplicaPlan) -> range:
         """Return the cursors of the updates that the record pays to a replica."""
         paid = range(replica.cursor, self.record.cursors[replica.replica])
-        return paid if len(self.plan.cursors) == 1 else paid[:1]  # In a swarm, one update has all steps of the round.
+        return paid[:1] if self.merges_updates else paid
 
     def count_steps(self, replicas: Collection[int]) -> int:
         """Return the steps that the record pays to the replicas with these indices. Other indices count nothing."""
@@ -99,7 +103,7 @@ def find_unaudited(
 def read_recorded_metrics(round_: RecordedRound, stated: StatedMetrics) -> dict[int, StepMetrics]:
     """Return the known metrics of a round by position. In a swarm, they are the mean of the merged updates."""
     replicas = [read_metrics(replica, round_.cursors(replica), stated) for replica in round_.plan.replicas]
-    if len(round_.plan.cursors) == 1:
+    if not round_.merges_updates:
         return replicas[0] if replicas else {}
     merged: list[StepMetrics] = []
     for updates in replicas:

@@ -127,7 +127,7 @@ class DeviceTrainer:
         self._optimizer_device = device if memory.device_optimizer else "cpu"
         self.run_with_fallback(self._place_optimizer)
         self.start_rows = setup.start_rows
-        if self.start_rows is None and spec.is_swarm and self.config.has_local_steps:
+        if self.start_rows is None and self.config.has_local_steps:
             self.start_rows = self.run_with_fallback(self._measure_gradient_rows)
 
     def read_batches(self) -> list[Batch]:
@@ -238,14 +238,13 @@ class DeviceTrainer:
         for batch, replica in zip(batches, gradients, strict=True):
             for own, gradient in zip(contributions, replica, strict=True):
                 own.append(Contribution.for_batch(batch, gradient.to(self._optimizer_device), config))
-        rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
         merge = merge_round(
             self.stages,
             self.state.checkpoints,
             contributions,
             config=config,
             steps=steps,
-            common_rows=rows,
+            common_rows=self.corpus.train,
             start_rows=self.start_rows or 0,
         )
         digest_merged = partial(_digest_merged, merge.updates, clears_momentum=merge.clears_momentum)

@@ -291,8 +291,8 @@ class TrainOptions(spec.Hyperparameters):
     compute_class: Annotated[str, Field(min_length=1, description="a name or an id")] | None = option(
         None,
         "native, portable (the same bits on every device), or the name or id prefix of a compute class. Default: "
-        "native in a local run. A swarm with local steps names a native and the portable class, and any other job "
-        "takes the cheapest.",
+        "native in a local run. A swarm of one stage with local steps names a native and the portable class, and any "
+        "other job takes the cheapest.",
         group=COMPUTE,
         inherit="never",
         metavar="CLASS",

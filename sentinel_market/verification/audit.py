@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -22,7 +23,10 @@ from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.verification.claims import StepClaim, digest_update
+from sentinel_market.verification.qualifying import compute_qualifying_update
 from sentinel_market.verification.rules import require_valid_claim
+
+DIVERGED_REPLAY: Final = "its replay gives NaN or Inf"
 
 
 @dataclass(frozen=True)
@@ -68,8 +72,8 @@ def audit_claim(
         replayed = _replay(model, claim, config, note_step)
     except NonFiniteError:
         weights = model.read_weights() if losses else claim.weights  # Finished local steps have changed the weights.
-        result = _digest_divergence(weights, losses)
-        return AuditResult(passed=False, reason="its replay gives NaN or Inf", result=result, has_diverged=True)
+        result = digest_divergence(weights, losses)
+        return AuditResult(passed=False, reason=DIVERGED_REPLAY, result=result, has_diverged=True)
     result = digest_update(replayed)
     if result == digest_update(claim.update):
         return AuditResult(passed=True, reason="it equals the replay", result=result, secret=replayed.secret)
@@ -78,6 +82,8 @@ def audit_claim(
 
 def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_step: StepCallback) -> Update:
     """Recompute the claimed work: a whole step, or one microbatch's forward or backward pass in a pipeline."""
+    if claim.batch.local_steps is not None and model.num_stages > 1:  # A pipeline's other steps need all stages.
+        return compute_qualifying_update(model, claim.weights, claim.batch.local_steps, config)
     if claim.update.gradient is not None:
         return compute_update(
             model, claim.weights, claim.batch, config=config, after_local_step=after_local_step, with_secret=True
@@ -85,7 +91,7 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_
     return Update(run_passes(model, claim.weights, claim.batch, config=config), None)
 
 
-def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
+def digest_divergence(weights: Tensor, losses: list[float]) -> str:
     """Return the digest of a replay that has diverged, from the weights and the losses before the failing step.
 
     The last optimizer step may have overflowed. Machines give NaN different bits, so no NaN is hashed.

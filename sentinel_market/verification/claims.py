@@ -103,6 +103,25 @@ def digest_claim(
     return ClaimDigests(compute_class=class_id, setup=blake3.blake3(setup.encode()).hexdigest(), **digests)
 
 
+def digest_start(
+    model: Stage,
+    weights: Tensor,
+    batch: Batch,
+    config: TrainingConfig,
+    *,
+    class_id: str,
+    weights_digest: str | None = None,
+) -> str:
+    """Return the digest of what a pipeline stage begins a round with: its settings, its weights and all rows.
+
+    Args:
+        class_id, weights_digest: As in `digest_claim`.
+    """
+    claim = StepClaim(weights, batch, Update((), None))
+    digests = digest_claim(model, claim, config, class_id=class_id, weights_digest=weights_digest)
+    return blake3.blake3(json.dumps(asdict(digests)).encode()).hexdigest()
+
+
 def _with_canonical_numbers(fields: list[tuple[str, object]]) -> dict[str, object]:
     """Write 1.0 as 1, so that equal settings give equal JSON and the same digest."""
     canonical = dict(fields)

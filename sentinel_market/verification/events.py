@@ -20,7 +20,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "round": "The round up to step {steps:,} was recorded, with {amount} for its workers",
     "pay_passed": "The work of worker {account} passed its audit, so {amount} was released",
     "pay_failed": "An update of worker {account} failed its replay, so {amount} was frozen",
-    "pay_spoiled": "Another stage spoiled a pay period of worker {account}, so {amount} was burnt",
+    "pay_spoiled": "A missing update or a false stage spoiled steps of worker {account}, so {amount} was burnt",
     "pay_damaged": "A pay period of worker {account} began from damaged weights, so {amount} was frozen",
     "pay_returned": "The network's owner returned {amount} of worker {account} to the submitter",
     "pay_granted": "The network's owner released {amount} to worker {account}",

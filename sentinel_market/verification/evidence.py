@@ -1,8 +1,11 @@
-"""A step claim as one safetensors file, with which anybody in the worker's compute class can replay the step."""
+"""The evidence of a step as one safetensors file, with which anybody in the worker's compute class can replay it.
+
+A step claim has its own tensors. Local steps have the inputs of the whole replica, and the worker's signed digests.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -13,12 +16,15 @@ from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput
-from sentinel_market.engine.values.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
+from sentinel_market.engine.values.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors, with_prefix
+from sentinel_market.protocol.costs.storage import MESSAGE_BYTES
+from sentinel_market.protocol.messages import Envelope
+from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, claim_tensors, merge_groups
 from sentinel_market.verification.evidence_folder import max_payload_bytes
-from sentinel_market.verification.rules import require_valid_claim
+from sentinel_market.verification.rules import require_valid_claim, require_valid_local_steps
 
 # A microbatch has tokens and targets, and at most four tensors that came in or went out.
 _TENSORS_PER_MICROBATCH = 6
@@ -72,9 +78,47 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
     gradient = QuantizedGradient.from_tensors(parts, size=model.size, bits=config.bits) if parts else None
 
     batch = Batch(tuple(microbatches), int(num_targets), local_steps=local_steps)
-    claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, step_losses=step_losses))
+    claim = StepClaim(
+        weights, batch, Update(tuple(outputs), gradient, num_steps=batch.num_steps, step_losses=step_losses)
+    )
     require_valid_claim(model, claim, config)
     return claim
+
+
+class _StepMessages(JsonModel):
+    envelopes: list[Envelope]
+
+
+def encode_replica_evidence(weights: Sequence[Tensor], batch: Batch, envelopes: Sequence[Envelope]) -> Blob:
+    """Return the weights of all stages, the rows of a round, and one worker's messages about its local steps."""
+    assert batch.local_steps is not None
+    messages = bytearray(_StepMessages(envelopes=list(envelopes)).to_bytes())
+    tensors = with_prefix("weights", {str(stage): vector for stage, vector in enumerate(weights)})
+    tensors |= with_prefix("batch", batch.local_steps.to_tensors())
+    return save_tensors(tensors | {"messages": torch.frombuffer(messages, dtype=torch.uint8)})
+
+
+def decode_replica_evidence(
+    data: Blob, stages: Sequence[Stage], config: TrainingConfig
+) -> tuple[list[Tensor], Batch, list[Envelope]]:
+    """Parse the untrusted result of `encode_replica_evidence`. The caller must bound its size, and open the messages.
+
+    Raises:
+        MalformedError: The data does not hold the weights and rows of this job.
+    """
+    tensors = load_tensors(data, max_tensors=len(stages) + 4, max_payload_bytes=len(data))
+    weights = [
+        require_tensor(tensors.pop(f"weights.{model.stage}", None), "the weights", (model.size,), dtype=torch.float32)
+        for model in stages
+    ]
+    steps = _decode_local_steps(pop_prefixed("batch", tensors), config.batch_size * stages[0].section.seq_len)
+    require_valid_local_steps(stages[0], steps, config)
+    messages = tensors.get("messages")
+    max_bytes = config.local_steps * MESSAGE_BYTES
+    if messages is None or messages.dtype != torch.uint8 or messages.numel() > max_bytes:
+        raise MalformedError("the evidence lacks the worker's messages, or has too many")
+    envelopes = _StepMessages.from_bytes(messages.numpy().tobytes()).envelopes
+    return weights, Batch((), 0, local_steps=steps), envelopes
 
 
 def _decode_local_steps(tensors: Mapping[str, Tensor], step_tokens: int) -> LocalSteps:

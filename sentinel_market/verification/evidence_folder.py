@@ -18,6 +18,7 @@ from typing import Final
 
 from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import Digest, ModelSection, TrainingSection
+from sentinel_market.protocol.costs.storage import step_messages_bytes
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.utils.blobs import JsonModel, digest_blob
@@ -68,8 +69,9 @@ def read_job_file(folder: Path, case: CaseFile) -> JobSpec:
 
 def max_tensors_bytes(spec: JobSpec) -> int:
     """Return a bound on the size of one step's evidence, without building the model."""
-    num_parameters = spec.model.trained_in_stage(spec.parallelism.stages)
-    return max_payload_bytes(spec.model, spec.training, num_parameters) + _SLACK_BYTES
+    # The evidence of local steps has the weights of all stages.
+    num_parameters = spec.model.trained_in_stage(1 if spec.training.has_local_steps else spec.parallelism.stages)
+    return max_payload_bytes(spec.model, spec.training, num_parameters) + step_messages_bytes(spec) + _SLACK_BYTES
 
 
 def max_payload_bytes(model: ModelSection, training: TrainingSection, num_parameters: int) -> int:

@@ -1,7 +1,7 @@
 """Decide a case from its folder of evidence, for verifiers and for `sentinel case replay`.
 
 `judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the worker's compute class.
-A report is upheld only if all of these hold:
+Local steps are replayed through all stages of the worker's replica. A report is upheld only if all of these hold:
 
 - The qualifying step equals the judge's replay, so the worker's machine is in the class.
 - The reported step differs from the judge's replay, or that replay gives NaN or Inf.
@@ -10,7 +10,7 @@ A report is upheld only if all of these hold:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,19 +23,22 @@ from sentinel_market.protocol.market import Report, pad_address
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
     ClaimDigests,
+    Envelope,
     EvidenceIndex,
+    LocalStepMessage,
     QualifyingStepMessage,
     StepEvidence,
     TensorMessage,
     UpdateMessage,
+    WorkerMessage,
     open_envelope,
 )
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.evidence import decode_evidence
+from sentinel_market.verification.evidence import decode_evidence, decode_replica_evidence
 from sentinel_market.verification.evidence_folder import (
     FALSE_STEP_FILE,
     INDEX_FILE,
@@ -45,6 +48,7 @@ from sentinel_market.verification.evidence_folder import (
     read_file,
     read_job_file,
 )
+from sentinel_market.verification.replay import ReplicaClaim, replay_replica
 from sentinel_market.verification.rules import require_signed_claim
 
 
@@ -62,11 +66,12 @@ class Ruling:
     replay_key: SigningKey | None = None
 
 
-def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractContextManager[Stage]]) -> Ruling:
-    """Rule on a report.
+OpenStages = Callable[[JobSpec, Sequence[int]], AbstractContextManager[Sequence[Stage]]]
+"""Builds the stages with these indices, given the job in the worker's class."""
 
-    Args:
-        open_stage: Builds a stage, given the job in the worker's class and the stage's index. Called at most once.
+
+def judge_evidence(folder: Path, open_stages: OpenStages) -> Ruling:
+    """Rule on a report. It calls `open_stages` at most once.
 
     Raises:
         SentinelError, OSError: A file is damaged, or this machine lacks the worker's compute class or cannot compute
@@ -77,21 +82,29 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
     try:
         index = EvidenceIndex.from_bytes(read_file(folder / INDEX_FILE, MAX_INDEX_BYTES, report.evidence))
         qualifying_message, false_message = _open_messages(index, report)
-        spec = spec.in_class(false_message.claim.compute_class)
+        spec = spec.in_class(qualifying_message.claim.compute_class)
     except MalformedError as error:
         return Ruling("refused", str(error))
 
-    with open_stage(spec, report.accused.slot % spec.parallelism.stages) as model:
+    config = training_config(spec)
+    stage = report.accused.slot % spec.parallelism.stages
+    indices = range(spec.parallelism.stages) if config.has_local_steps else [stage]
+    with open_stages(spec, indices) as stages:
+        model = stages[indices.index(stage)]
         try:
             qualifying = _read_claim(
                 folder / QUALIFYING_STEP_FILE, index.qualifying_step, qualifying_message.claim, model, spec
             )
-            reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message.claim, model, spec)
+            if config.has_local_steps:
+                audit = _audit_local_steps(folder, index.false_step, report, stages, spec)
+            elif isinstance(false_message, LocalStepMessage):
+                raise MalformedError("the job has no local steps")
+            else:
+                reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message.claim, model, spec)
+                audit = audit_claim(model, reported, config)
         except MalformedError as error:
             return Ruling("refused", f"malformed evidence: {error}")
 
-        config = training_config(spec)
-        audit = audit_claim(model, reported, config)
         assert audit.result is not None
         replay_key = derive_replay_key(audit.result)
         if audit.passed:
@@ -106,7 +119,7 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
 
 def _open_messages(
     index: EvidenceIndex, report: Report
-) -> tuple[UpdateMessage | QualifyingStepMessage, UpdateMessage | TensorMessage]:
+) -> tuple[UpdateMessage | QualifyingStepMessage, UpdateMessage | TensorMessage | LocalStepMessage]:
     """Return the messages of the qualifying step and of the reported step.
 
     Raises:
@@ -115,20 +128,85 @@ def _open_messages(
     earlier = open_envelope(index.qualifying_step.message)
     later = open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message
-    if not isinstance(reported, UpdateMessage | TensorMessage):
+    if not isinstance(reported, UpdateMessage | TensorMessage | LocalStepMessage):
         raise MalformedError("the reported step is neither an update nor a tensor")
     if not isinstance(qualifying, UpdateMessage | QualifyingStepMessage):
         raise MalformedError("the qualifying step is not an update")
-    for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
-        if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
-            raise MalformedError("the accused worker has not signed the message in this slot of this job")
-    if qualifying.claim.compute_class != reported.claim.compute_class:
+    _require_accused(earlier.signer, qualifying, report)
+    _require_accused(later.signer, reported, report)
+    # The first message of a pipeline's local steps binds their class.
+    if not isinstance(reported, LocalStepMessage) and qualifying.claim.compute_class != reported.claim.compute_class:
         raise MalformedError(f"the qualifying step is of another compute class than {reported.claim.compute_class[:8]}")
     if isinstance(qualifying, QualifyingStepMessage):  # A swarm's qualifying step precedes all training.
         return qualifying, reported
     if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
         raise MalformedError("the qualifying step does not come before the reported one")
     return qualifying, reported
+
+
+def _require_accused(signer: str, message: WorkerMessage, report: Report) -> None:
+    if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
+        raise MalformedError("the accused worker has not signed the message in this slot of this job")
+
+
+def _audit_local_steps(
+    folder: Path, evidence: StepEvidence, report: Report, stages: Sequence[Stage], spec: JobSpec
+) -> AuditResult:
+    """Replay the accused worker's replica up to the reported message.
+
+    The worker's messages bind its own weights and all its inputs. So the reporter gains nothing by giving the other
+    stages false weights: the replay would then feed the accused stage other inputs than it has signed.
+
+    Raises:
+        MalformedError: The evidence is not what the worker has signed.
+    """
+    config = training_config(spec)
+    data = read_file(folder / FALSE_STEP_FILE, max_tensors_bytes(spec), evidence.tensors)
+    weights, batch, envelopes = decode_replica_evidence(data, stages, config)
+    steps, update = _open_chain([*envelopes, evidence.message], report)
+    num_steps = len(steps) if update is None else update.steps
+    num_signed_steps = num_steps if len(stages) > 1 else 0
+    if len(steps) != num_signed_steps or not 1 <= num_steps <= batch.num_steps:
+        raise MalformedError("the messages do not fit the number of steps")
+
+    stage = report.accused.slot % len(stages)
+    claim = ReplicaClaim(
+        class_id=spec.compute_class.id,
+        weights=weights,
+        batch=batch,
+        num_steps=num_steps,
+        steps={stage: steps} if steps else {},
+        updates={} if update is None else {stage: update},
+    )
+    replay = replay_replica(stages, claim, config)
+    if not replay.false_outputs:
+        return AuditResult(passed=True, reason="it equals the replay", result=replay.result)
+    [false_output] = replay.false_outputs
+    return AuditResult(passed=False, reason=false_output.reason, result=false_output.result)
+
+
+def _open_chain(envelopes: Sequence[Envelope], report: Report) -> tuple[list[LocalStepMessage], UpdateMessage | None]:
+    """Return the accused worker's messages about its local steps, and the update with which they end, if any.
+
+    Raises:
+        MalformedError: A message is not the worker's, or does not name the message before it.
+    """
+    steps = []
+    update = None
+    previous = None
+    for signed in map(open_envelope, envelopes):
+        message = signed.message
+        if update is not None or not isinstance(message, LocalStepMessage | UpdateMessage):
+            raise MalformedError("the messages are not those of local steps")
+        _require_accused(signed.signer, message, report)
+        if previous not in (None, message.previous):
+            raise MalformedError("a message does not follow the previous one")
+        previous = signed.digest
+        if isinstance(message, UpdateMessage):
+            update = message
+        else:
+            steps.append(message)
+    return steps, update
 
 
 def _read_claim(path: Path, evidence: StepEvidence, signed: ClaimDigests, model: Stage, spec: JobSpec) -> StepClaim:

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job, LeaseId, RoundRecord
+from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
 from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.utils.text import format_count
@@ -92,6 +92,8 @@ class AuditLedger:
         self._num_records += 1
         run = make_run_id(self._job_id, "", [work.worker for work in record.work])
         for work in record.work:
+            if work.newest_update == NO_UPDATE:  # There is nothing to prove.
+                continue
             if self._spec.is_swarm:
                 series, cursors = (work.worker, work.newest_update), range(1)
             else:

@@ -29,10 +29,12 @@ class RecordedUpdate(JsonModel):
 
     Attributes:
         round: The number of the record, counted from 1.
-        digest: The digest of the first stage's message, by which the verifier finds the inputs of the replay.
+        digest: The digest of its first stage's update, or of another of its messages if that stage has none. By this
+            digest, the verifier finds the inputs of the replay.
         steps: The steps of each stage.
         workers, accounts: The lease and the account of each stage.
-        is_merged: Whether the update has entered the model. Otherwise the loss check has left it out.
+        is_merged: Whether the update has entered the model. Otherwise the loss check or strikes have kept it out.
+        missing: The stages that have delivered no update.
     """
 
     round: int
@@ -42,6 +44,7 @@ class RecordedUpdate(JsonModel):
     workers: tuple[LeaseId, ...]
     accounts: tuple[str, ...]
     is_merged: bool = True
+    missing: tuple[int, ...] = ()
 
     @property
     def merged_round(self) -> int:
@@ -58,6 +61,7 @@ class PayPeriod(JsonModel):
     Attributes:
         opened_at: The block time at which the verifier has read the period's first record.
         first_merged_round: As in `Settlement`.
+        is_forfeited: Whether the account has delivered no update for these steps. They are never drawn or released.
     """
 
     account: str
@@ -65,6 +69,7 @@ class PayPeriod(JsonModel):
     kept: RecordedUpdate
     opened_at: int
     first_merged_round: int
+    is_forfeited: bool = False
 
 
 def add_update(
@@ -78,7 +83,8 @@ def add_update(
         time: The block time, in seconds.
     """
     result = dict(periods)
-    for account, num_stages in Counter(update.accounts).items():
+    delivering = [account for stage, account in enumerate(update.accounts) if stage not in update.missing]
+    for account, num_stages in Counter(delivering).items():
         steps = num_stages * update.steps
         empty = PayPeriod(account=account, steps=0, kept=update, opened_at=time, first_merged_round=0)
         period = periods.get(account, empty)
@@ -110,22 +116,33 @@ def list_due(periods: Collection[PayPeriod], job: Job, *, num_audits: int) -> li
     return due
 
 
-def find_turned_away(periods: Mapping[str, PayPeriod], job: Job, plan: RoundPlan) -> set[LeaseId]:
-    """Return the new leases that must leave, because too many periods are open and their accounts have none.
+def find_turned_away(
+    periods: Mapping[str, PayPeriod],
+    job: Job,
+    plan: RoundPlan,
+    *,
+    struck: Collection[str] = (),
+    barred: Collection[str] = (),
+) -> set[LeaseId]:
+    """Return the new leases that must leave: those of struck accounts, and of new ones while too many periods are open.
 
     Each open period keeps an update and its weights on the verifier's disk, so their number needs a bound.
+
+    Args:
+        struck: The accounts whose strikes await a replay. Each keeps an update too.
+        barred: The struck accounts that their replays have blamed.
     """
-    if len(periods) < OPEN_PERIODS_PER_SLOT * len(job.slots):
-        return set()
+    is_full = len({*periods, *struck}) >= OPEN_PERIODS_PER_SLOT * len(job.slots)
     new_leases = [lease for lease in job.holders.values() if not lease.earned and not plan.find_replica(lease.id)]
-    return {lease.id for lease in new_leases if lease.worker not in periods}
+    unwanted = {*struck, *barred}
+    return {lease.id for lease in new_leases if lease.worker in unwanted or (is_full and lease.worker not in periods)}
 
 
 class Queue(Enum):
     """The three kinds of replay that share a verifier's time. In a tie, the earlier kind goes first.
 
     Attributes:
-        FLAG: A suspicious update of the newest record.
+        FLAG: A struck replica, or a suspicious update of the newest record.
         LONGEST: The open period with the most steps. So no crowd of short periods can shield a cheat.
         SHORTEST: The due period with the fewest steps. So such a crowd is settled fast, and keeps nobody out.
     """

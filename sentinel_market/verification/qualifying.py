@@ -16,14 +16,14 @@ from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.pipeline import boundary_shape
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import compute_update
-from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.steps.step import LocalUpdate, Update, compute_update, run_loaded
+from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.verification.claims import StepClaim
 
@@ -38,13 +38,28 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         NonFiniteError: The step gives NaN or Inf, which is the job's fault.
     """
     config = training_config(spec)
+    batch = train_batch(spec, corpus, 0, 0, steps=1)
+    weights = model.initial_weights(spec.seed)
+    if batch.local_steps is not None:
+        return StepClaim(weights, batch, compute_qualifying_update(model, weights, batch.local_steps, config))
+    batch = _with_noise(model, batch, config)
+    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
 
+
+def compute_qualifying_update(model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig) -> Update:
+    """Take local steps in one stage, with seeded noise as the tensors of its neighbours. Raises NonFiniteError."""
+    update = LocalUpdate(model, weights, config)
+    for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+        update.apply_step(lr, run_loaded(model, _with_noise(model, batch, config), config))
+    return update.finish()
+
+
+def _with_noise(model: Stage, batch: Batch, config: TrainingConfig) -> Batch:
     def make_codes(direction: Direction, microbatch: Microbatch) -> Tensor:
         shape = boundary_shape(model, microbatch)
-        noise = torch.from_numpy(seeded_normals(spec.seed, direction, math.prod(shape)))
+        noise = torch.from_numpy(seeded_normals(config.seed, direction, math.prod(shape)))
         return get_codec(config, direction).encode(noise.float().view(shape))
 
-    batch = train_batch(spec, corpus, 0, 0, steps=1)
     microbatches = tuple(
         replace(
             microbatch,
@@ -53,6 +68,4 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         )
         for microbatch in batch.microbatches
     )
-    batch = replace(batch, microbatches=microbatches)
-    weights = model.initial_weights(spec.seed)
-    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
+    return replace(batch, microbatches=microbatches)

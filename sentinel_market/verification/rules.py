@@ -100,12 +100,13 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
     gradient = claim.update.gradient
     if gradient is not None and (gradient.bits != config.bits or gradient.size != model.size):
         raise MalformedError(f"the gradient must have {model.size} elements of {config.bits} bits")
-    if claim.batch.local_steps is not None:
+    has_local_steps = claim.batch.local_steps is not None
+    if has_local_steps and model.is_last:
         require_tensor(claim.update.step_losses, "the losses", (claim.batch.num_steps,), dtype=torch.float32)
-        if gradient is None:
-            raise MalformedError("local steps need their pseudo-gradient")
     elif claim.update.step_losses is not None:
-        raise MalformedError("only local steps have a loss for each step")
+        raise MalformedError("only local steps have a loss for each step, and only in the last stage")
+    if has_local_steps and gradient is None:
+        raise MalformedError("local steps need their pseudo-gradient")
 
     forward = get_codec(config, "forward")
     backward = get_codec(config, "backward")
@@ -134,12 +135,14 @@ def _require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> 
     if config.has_local_steps:
         if batch.local_steps is None or batch.microbatches or batch.num_targets:
             raise MalformedError("a batch of this job has only local steps")
-        _require_valid_local_steps(model, batch.local_steps, config)
+        require_valid_local_steps(model, batch.local_steps, config)
     else:
         _require_valid_microbatches(model, batch, config)
+        _require_valid_inputs(model, batch, config)
 
 
-def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig) -> None:
+def require_valid_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig) -> None:
+    """Raise MalformedError unless these rows could be those of an update in this job."""
     is_in_schedule = 0 <= steps.position < config.steps
     if not (1 <= steps.num_steps <= config.local_steps and is_in_schedule):
         raise MalformedError(f"an update has 1 to {config.local_steps} local steps, within the job's schedule")
@@ -154,8 +157,6 @@ def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: Training
 
 def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConfig) -> None:
     section = model.section
-    forward = get_codec(config, "forward")
-    backward = get_codec(config, "backward")
     num_sequences = 0
     num_targets = 0
     for microbatch in batch.microbatches:
@@ -171,22 +172,28 @@ def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConf
             raise MalformedError("a microbatch has no target")
         if targets.min() < 0 or max(int(targets.max()), int(token_ids(tokens).max())) >= section.vocab_size:
             raise MalformedError(f"a token is outside the vocabulary of {section.vocab_size}")
-        has_output_gradient = not model.is_last and microbatch.output_gradient is not None
-        boundary = boundary_shape(model, microbatch)
-        _require_codes(None if model.is_first else forward, microbatch.activation, "the input", boundary)
-        _require_codes(
-            backward if has_output_gradient else None, microbatch.output_gradient, "the output gradient", boundary
-        )
         num_sequences += shape[0]
         num_targets += count_targets(microbatch.targets)
-    if len({microbatch.output_gradient is None for microbatch in batch.microbatches}) > 1:
-        raise MalformedError("only some of the microbatches have an output gradient")
     if not 1 <= num_sequences <= config.batch_size:
         raise MalformedError(f"a batch has 1 to {config.batch_size} sequences")
     # `batch.num_targets` counts the whole step, but a claim may hold only one of its microbatches.
     max_targets = config.batch_size * section.seq_len
     if not num_targets <= batch.num_targets <= max_targets:
         raise MalformedError("the number of targets of the step does not fit the batch")
+
+
+def _require_valid_inputs(model: Stage, batch: Batch, config: TrainingConfig) -> None:
+    forward = get_codec(config, "forward")
+    backward = get_codec(config, "backward")
+    for microbatch in batch.microbatches:
+        has_output_gradient = not model.is_last and microbatch.output_gradient is not None
+        boundary = boundary_shape(model, microbatch)
+        _require_codes(None if model.is_first else forward, microbatch.activation, "the input", boundary)
+        _require_codes(
+            backward if has_output_gradient else None, microbatch.output_gradient, "the output gradient", boundary
+        )
+    if len({microbatch.output_gradient is None for microbatch in batch.microbatches}) > 1:
+        raise MalformedError("only some of the microbatches have an output gradient")
 
 
 def _require_codes(codec: BoundaryCodec | None, codes: Tensor | None, name: str, shape: Shape) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from testbed.memory_chain.chain import MemoryChain
 
 RECORDS_AFTER_LEAVING = 2
-"""This many more records can have an update of a swarm's lease that has left."""
+"""This many more records can have an update of a lease that has left."""
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Reservation:
         slots: The most slots that the account has held at once while the reservation has lasted.
         burnt_deposits: Their amount since the newest claim.
         locked_until: The end of the slashable period after a failed settlement or a faulty drop.
-        left_at, awaited_round: When a lease last left a swarm, and the last record that can have an update of it.
+        left_at, awaited_round: When a lease last left, and the last record that can have an update of it.
     """
 
     steps: StepTotals = field(default_factory=StepTotals)
@@ -177,10 +177,9 @@ class PostedJob:
 
     def leave(self, lease_id: LeaseId) -> None:
         self._end_lease(lease_id)
-        if self.terms.is_swarm:
-            reservation = self.reservations[self.leases[lease_id].worker]
-            reservation.left_at = self._chain.head_time()
-            reservation.awaited_round = len(self.records) + RECORDS_AFTER_LEAVING
+        reservation = self.reservations[self.leases[lease_id].worker]
+        reservation.left_at = self._chain.head_time()
+        reservation.awaited_round = len(self.records) + RECORDS_AFTER_LEAVING
 
     def append(self, record: RoundRecord) -> None:
         now, terms = self._chain.head_time(), self.terms

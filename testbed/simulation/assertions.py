@@ -1,12 +1,16 @@
 """What must hold in every simulation. A violation is a sentence that begins with the number of its assertion.
 
 1. Every release but the owner's follows a passed replay of the update that its pay period keeps. No step is in two
-   settlements.
-2. No honest worker loses stake, or recorded pay outside a period that a neighbour has spoiled. Only a lost file or a
-   lasting failure leaves its pay to the owner.
-3. Each slash takes its full amount, and all money can leave in the end.
+   records or settlements, and a record pays the steps that the updates have.
+2. No honest worker loses stake, or the pay for a delivered update outside a period that a neighbour has spoiled. Only a
+   lost file or a lasting failure leaves its pay to the owner. Unless it has crashed, it is dropped only for strikes or
+   as a laggard, and keeps its deposit.
+3. Each slash takes its full amount, no submitter gets back the pay of an honest step, and all money can leave.
 4. A job finishes even if cheats hold three of every eight slots.
 5. A job whose merged update was reported is no plain success, and no checkpoint with that update is trusted.
+6. Steps without an update stay out of the draw. They are held until their replica's replay, if it has one, and burnt.
+7. A struck replica is never merged, and is always replayed. From its record until then, the struck account gets no
+   release. A lost feed can undo a strike that has no record yet, and a lost disk can undo the replay.
 
 No verdict of the verifier is believed here. The workers have noted which steps are true, the machine has noted the
 replays, and the chain shows the money.
@@ -19,13 +23,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.verdict import is_trusted, judge_job
 from testbed.scripted_job import PRICE
 from testbed.simulation.failures import Failure
 from testbed.simulation.job import SimulatedJob
-from testbed.simulation.periods import Share, find_period_end, list_shares
+from testbed.simulation.machine import SeenSettlement
+from testbed.simulation.periods import Share, find_period_end, list_forfeited, list_replicas, list_shares
 
 if TYPE_CHECKING:
     from testbed.simulation.world import World
@@ -71,10 +77,14 @@ class Referee:
         """Check the jobs and their settlements, before the owner helps."""
         for crew in self._world.crews:
             self._check_progress(crew.job)
-            for account, shares in list_shares(crew.job).items():
-                self._check_settlements(crew.job, account, shares)
-                if self._world.is_honest(account):
-                    self._check_honest_position(crew.job, account, shares)
+            self._check_records(crew.job)
+            self._check_drops(crew.job)
+            self._check_strikes(crew.job)
+            shares, forfeited = list_shares(crew.job), list_forfeited(crew.job)
+            for account in dict.fromkeys(worker.account for worker in crew.job.workers.values()):
+                self._check_settlements(crew.job, account, shares[account])
+                self._check_burns(crew.job, account, forfeited[account])
+                self._check_position(crew.job, account, [*shares[account], *forfeited[account]])
 
     def _is_stranded(self, job: SimulatedJob) -> bool:
         return job.machine.failures.is_lasting or self._world.coordinator_failures.is_lasting
@@ -91,11 +101,65 @@ class Referee:
             verb = "has ended" if state.has_ended else "is stuck"
             self._add(f"4: job {state.number} {verb} after {state.recorded_steps} steps and {state.rounds} records")
 
+    def _check_records(self, job: SimulatedJob) -> None:
+        cursors: Counter[int] = Counter()
+        for replica in list_replicas(job):
+            message = replica.message
+            steps = {work.steps for work in replica.work} | {item.message.steps for item in replica.updates.values()}
+            if message.cursor != cursors[message.replica] or len(steps) > 1:
+                self._add(f"1: record {replica.number} of job {job.on_chain.number} pays other steps than the next")
+            cursors[message.replica] += message.steps
+
+    def _check_drops(self, job: SimulatedJob) -> None:
+        for record in job.records:
+            for worker, reason in zip(record.dropped, job.machine.drops.get(record, ()), strict=True):
+                lease = self._chain.get_lease(job.id, worker)
+                is_honest = self._world.is_honest(lease.worker)
+                self._world.events[f"drop of {'an honest worker' if is_honest else 'a cheat'}: {reason.cause}"] += 1
+                has_crashed = bool(job.failures[worker].ends_at)
+                is_harmless = reason.cause in (Cause.STRUCK, Cause.LAGGARD) and not lease.burnt
+                if is_honest and (worker in record.faulty or not (has_crashed or is_harmless)):
+                    verb = "loses its deposit" if lease.burnt else "is dropped"
+                    self._add(f"2: the honest worker in {worker} of job {job.on_chain.number} {verb}: {reason.cause}")
+
+    def _check_strikes(self, job: SimulatedJob) -> None:
+        machine = job.machine
+        recorded = {replica.message.run: replica for replica in list_replicas(job)}
+        for run, strike in machine.strikes.items():
+            name = f"the struck replica {strike.replica} of record {strike.number} of job {job.on_chain.number}"
+            if run in recorded and strike.replica not in machine.left_out[recorded[run].record]:
+                self._add(f"7: {name} is merged")
+            if strike.number > len(job.records) or (run not in recorded and strike.number in job.lost_feeds):
+                continue
+            if run not in machine.replayed and strike.number > machine.lost_records and not self._may_lack_replays(job):
+                self._add(f"7: {name} is never replayed")
+            for seen in _list_settlements(job, job.workers[strike.worker].account):
+                is_waiting = seen.lost_records < strike.number <= seen.num_records and run not in seen.replayed
+                if is_waiting and seen.settlement.outcome is Outcome.PASSED:
+                    self._add(f"7: {name} has a release before its replay")
+
+    def _check_burns(self, job: SimulatedJob, account: str, forfeited: Sequence[Share]) -> None:
+        left = {(share.replica.number, share.replica.message.replica, share.steps): share for share in forfeited}
+        counts = Counter((share.replica.number, share.replica.message.replica, share.steps) for share in forfeited)
+        for seen in _list_settlements(job, account):
+            if seen.forfeited is None:
+                continue
+            self._world.events["burn"] += 1
+            name = f"settlement {seen.settlement.number} of job {job.on_chain.number}"
+            key = seen.forfeited.round, seen.forfeited.replica, seen.settlement.steps
+            counts[key] -= 1
+            if counts[key] < 0 or seen.settlement.outcome is not Outcome.SPOILED:
+                self._add(f"6: {name} is no burn of steps without an update")
+            elif left[key].replica.message.run in job.machine.replayed - seen.replayed:
+                self._add(f"6: {name} burns steps before their replica's replay")
+
     def _check_settlements(self, job: SimulatedJob, account: str, shares: Sequence[Share]) -> None:
         """Check that the account's settlements, in the order of their numbers, decide one period after the other."""
         number = job.on_chain.number
-        own = [seen for seen in job.machine.settlements if seen.settlement.worker == account]
-        if sum(seen.settlement.steps for seen in own) > sum(share.steps for share in shares):
+        own = [seen for seen in _list_settlements(job, account) if seen.forfeited is None]
+        # A failure takes all held steps, also those without an update.
+        drawn = [seen.settlement.steps for seen in own if seen.settlement.outcome is not Outcome.FAILED]
+        if sum(drawn) > sum(share.steps for share in shares):
             self._add(f"1: job {number} has settled some steps of {account} twice")
         for seen in sorted(own, key=lambda seen: seen.settlement.number):
             settlement = seen.settlement
@@ -108,14 +172,15 @@ class Referee:
                 self._add(f"1: {name} is {settlement.outcome.name} without such a replay of its period's kept update")
             shares = shares[end:]
 
-    def _check_honest_position(self, job: SimulatedJob, account: str, shares: Sequence[Share]) -> None:
+    def _check_position(self, job: SimulatedJob, account: str, shares: Sequence[Share]) -> None:
         position = self._chain.get_position(job.id, account)
-        name = f"the honest worker {account} of job {job.on_chain.number}"
-        if position.steps.frozen or position.steps.returned:
-            self._add(f"2: {name} has frozen or returned pay")
-        missed_steps = sum(share.steps for share in shares if share.number <= job.machine.lost_records)
+        name = f"{account} of job {job.on_chain.number}"
+        is_honest = self._world.is_honest(account)
+        if is_honest and (position.steps.frozen or position.steps.returned):
+            self._add(f"2: the honest worker {name} has frozen or returned pay")
+        missed_steps = sum(share.steps for share in shares if share.replica.number <= job.machine.lost_records)
         if position.steps.held > missed_steps and not self._may_lack_replays(job):
-            self._add(f"2: {name} still has {position.steps.held} held steps")
+            self._add(f"{2 if is_honest else 6}: the worker {name} still has {position.steps.held} held steps")
 
     def conclude(self, digest: str) -> Result:
         """Check the money and the verdicts after everybody has withdrawn, and return the result."""
@@ -128,10 +193,11 @@ class Referee:
         true_steps = released_steps = 0
         for crew in world.crews:
             self._check_slashes(crew.job, crew.slots_at_claim)
+            self._check_refund(crew.job)
             self._check_verdict(crew.job)
             for account, shares in list_shares(crew.job).items():
                 if not world.is_honest(account):
-                    true_steps += sum(share.steps for share in shares if share.step.is_true)
+                    true_steps += sum(share.steps for share in shares if share.replica.is_true)
                     released_steps += self._chain.get_position(crew.job.id, account).steps.released
         net = sum(books.wallets[account] for account in world.strategies if not world.is_honest(account))
         return Result(
@@ -148,6 +214,8 @@ class Referee:
             job = crew.job
             for lease, worker in job.workers.items():
                 owed[worker.account] += PRICE * job.paid_steps(lease)
+                if self._chain.get_lease(job.id, lease).burnt:  # `_check_drops` says whether that is right.
+                    owed[worker.account] -= job.terms.deposit
             for seen in job.machine.settlements:
                 if seen.settlement.outcome is Outcome.SPOILED:
                     owed[seen.settlement.worker] -= PRICE * seen.settlement.steps
@@ -165,22 +233,34 @@ class Referee:
             if slash.amount < full:
                 self._add(f"3: a slash of {slash.worker} has taken {slash.amount} of {full} base units")
 
+    def _check_refund(self, job: SimulatedJob) -> None:
+        state = job.on_chain
+        honest = [lease for lease, worker in job.workers.items() if self._world.is_honest(worker.account)]
+        if state.budget - state.refund < PRICE * sum(map(job.paid_steps, honest)):
+            self._add(f"3: the submitter of job {state.number} gets back the pay of honest steps")
+
     def _check_verdict(self, job: SimulatedJob) -> None:
         state = job.on_chain
         verdict = judge_job(state).state
         self._world.events[f"{verdict} job"] += 1
         if self._may_lack_replays(job):
             return
-        shares = list_shares(job)
+        replicas = list(list_replicas(job))
         for finding in job.machine.reports:
-            for share in shares[job.workers[finding.accused].account]:
-                step = share.step
-                is_same_step = (step.replica, step.cursor) == (finding.replica, finding.cursor)
-                is_reported = is_same_step and finding.accused in step.members and not step.is_true
-                is_merged = step.replica not in job.machine.left_out[share.record]
-                if is_reported and is_merged and (verdict == "success" or is_trusted(state.payroll, share.number)):
-                    self._add(f"5: job {state.number} ({verdict}) hides the false update of record {share.number}")
+            for replica in replicas:
+                message, number = replica.message, replica.number
+                cursors = range(message.cursor, message.cursor + message.steps)
+                is_same_step = message.replica == finding.replica and finding.cursor in cursors
+                is_reported = is_same_step and finding.accused in [work.worker for work in replica.work]
+                is_merged = message.replica not in job.machine.left_out[replica.record]
+                is_hidden = verdict == "success" or is_trusted(state.payroll, number)
+                if is_reported and not replica.is_true and is_merged and is_hidden:
+                    self._add(f"5: job {state.number} ({verdict}) hides the false update of record {number}")
 
     def _add(self, violation: str) -> None:
         if violation not in self._violations:
             self._violations.append(violation)
+
+
+def _list_settlements(job: SimulatedJob, account: str) -> list[SeenSettlement]:
+    return [seen for seen in job.machine.settlements if seen.settlement.worker == account]

@@ -6,19 +6,20 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from sentinel_detector import Detector
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.protocol import laggards
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from testbed.scripted_job import LocalStage
+from testbed.scripted_job import open_local_stages
 from testbed.toy_model import ToyModel
 
 
@@ -38,7 +39,7 @@ class InlineExecutor(Executor):
 
 
 def _judge_in_this_process(folder: Path, *_: object, **__: object) -> Ruling:
-    return judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage)))
+    return judge_evidence(folder, open_local_stages)
 
 
 @contextmanager
@@ -55,9 +56,12 @@ def deterministic(seed: int) -> Iterator[list[Callable[[], None]]]:
         "secrets.randbits": secret.getrandbits,
         "secrets.randbelow": secret.randrange,
         "secrets.choice": secret.choice,
+        "secrets.SystemRandom": lambda: secret,
+        "sentinel_market.verification.strikes.Detector": lambda **options: Detector(
+            seed=secret.getrandbits(31), **options
+        ),
         "verifier.rounds.swarm.ThreadPoolExecutor": InlineExecutor,
         "verifier.rounds.shards.ThreadPoolExecutor": InlineExecutor,
-        "verifier.steps.inbox.ThreadPoolExecutor": InlineExecutor,
         "verifier.checkpoints.manager.threading": SimpleNamespace(Thread=make_upload_thread, Event=threading.Event),
         "verifier.court.judging.judge_folder": _judge_in_this_process,
         "testbed.scripted_job._build_model": cache(ToyModel),

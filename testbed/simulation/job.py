@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -17,33 +18,30 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId, Terms
-from sentinel_market.protocol.messages import Signed, UpdateMessage, WorkerMessage, sign_message
+from sentinel_market.protocol.messages import QualifyingStepMessage, UpdateMessage, WorkerMessage, sign_message
 from sentinel_market.protocol.rounds import ReplicaPlan
 from testbed.corpus import small_llama
 from testbed.in_memory import MemoryChain, MemoryCoordinator
 from testbed.scripted_job import PRICE, Lie, ScriptedJob
+from testbed.simulation.failures import Failures
 from testbed.simulation.machine import VerifierMachine
 from testbed.simulation.scenario import TICK_SECONDS, JobPlan
 
 if TYPE_CHECKING:
+    from testbed.simulation.pipeline import PipelineRound
     from testbed.simulation.world import World
 
 DEADLINE_SECONDS: Final = 86_400
 _SEQ_LEN: Final = 16
 _VOCAB_SIZE: Final = 32
-_ROUNDS: Final = RoundsSection(
-    steps=4, seconds=2 * TICK_SECONDS, step_seconds=100, timeout_seconds=120, audit_seconds=100
-)
+_ROUNDS: Final = RoundsSection(steps=4, step_seconds=100, timeout_seconds=120, audit_seconds=100)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Step:
-    """A replica's step as it was really computed. `updates` has the digest of each stage's update."""
+class Update:
+    """A stage's update as it was really computed. It is true only if all tensors of its replica were true too."""
 
-    replica: int
-    cursor: int
-    members: tuple[LeaseId, ...]
-    updates: frozenset[str]
+    message: UpdateMessage
     is_true: bool
 
 
@@ -60,14 +58,22 @@ class SimulatedJob(ScriptedJob):
     """An accepted job on the chain of a `World`.
 
     Attributes:
-        steps: The step of each update, by the update's digest.
+        updates: Each update that a worker has computed, by its digest.
+        pipelines: The round of each pipeline that is at work, by its members.
+        record_numbers: For each run of a pipeline, the number of the record that ends its round.
+        failures: Those of each lease's program.
+        lost_feeds: The numbers of the records in whose rounds the coordinator has lost the feed.
         was_closed: Whether its submitter has closed it.
     """
 
     def __init__(self, world: World, plan: JobPlan) -> None:
         self.world = world
         self.plan = plan
-        self.steps: dict[str, Step] = {}
+        self.updates: dict[str, Update] = {}
+        self.pipelines: dict[tuple[LeaseId, ...], PipelineRound] = {}
+        self.record_numbers: dict[str, int] = {}
+        self.failures: defaultdict[LeaseId, Failures] = defaultdict(lambda: Failures(world.clock))
+        self.lost_feeds: set[int] = set()
         self.was_closed = False
         self._snapshot: JobSnapshot | None = None
         self._cached = [CachedState() for _ in range(plan.stages)]
@@ -86,7 +92,7 @@ class SimulatedJob(ScriptedJob):
             world.directory,
             clock=world.clock,
             corpus=_make_corpus(),
-            rounds=_ROUNDS,
+            rounds=replace(_ROUNDS, seconds=plan.round_ticks * TICK_SECONDS),
             seed=world.random.randrange(2**31),
             num_audits=plan.num_audits,
             num_spare_devices=plan.num_spare_devices,
@@ -124,9 +130,13 @@ class SimulatedJob(ScriptedJob):
         return self._snapshot
 
     def lose_feed(self) -> None:
-        """Let the coordinator lose the job's messages. The workers send theirs again at once."""
+        """Let the coordinator lose the job's messages and tensors. The workers send their messages again."""
+        kept = WorkerMessage if self.plan.stages == 1 else QualifyingStepMessage  # See `PipelineRound` for the rest.
         self.storage.feed_id = f"feed of tick {self.world.tick}"
-        self.storage.feed = [signed for signed in self.storage.feed if isinstance(signed.message, WorkerMessage)]
+        self.storage.feed = [signed for signed in self.storage.feed if isinstance(signed.message, kept)]
+        self.storage.restart_relay()
+        self.lost_feeds.add(len(self.records) + 1)
+        self.machine.forget_unrecorded_strikes()
 
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state. To save time, all workers share one copy."""
@@ -139,24 +149,27 @@ class SimulatedJob(ScriptedJob):
         self._cached_checkpoint = self.records[-1].checkpoint
         return [cached.state for cached in self._cached]
 
-    def compute_step(self, replica: ReplicaPlan, lies: Mapping[int, Lie], local_steps: int) -> list[Signed[Any]]:
-        """Compute a replica's step, and return its messages in causal order, without posting them."""
-        is_true = True
+    def compute_update(self, replica: ReplicaPlan, lies: Mapping[int, Lie], local_steps: int) -> UpdateMessage:
+        """Return the update of a replica with one stage, without posting it."""
+        liars: list[int] = []
+        messages: list[Any] = []
+        lies = self.watch_lies(lies, liars.append)
+        self.train(replica=replica.replica, local_steps=local_steps, lies=lies, change=messages.append, settle=False)
+        (update,) = messages
+        self.note_update(update, is_true=not liars)
+        return update
 
-        def note_lie(change: Callable[[Tensor], Tensor], tensor: Tensor) -> Tensor:
-            nonlocal is_true
+    def watch_lies(self, lies: Mapping[int, Lie], on_lie: Callable[[int], None]) -> dict[int, Lie]:
+        """Return the same lies, which call `on_lie` with their stage whenever they change a tensor."""
+
+        def lie(stage: int, change: Callable[[Tensor], Tensor], tensor: Tensor) -> Tensor:
             # A multiple of zero is no lie, and a job's last local steps can have a learning rate of zero.
             if tensor.any():
-                is_true = False
+                on_lie(stage)
             return change(tensor)
 
-        lies = {stage: (output, partial(note_lie, change)) for stage, (output, change) in lies.items()}
-        messages: list[Any] = []
-        self.train(replica=replica.replica, local_steps=local_steps, lies=lies, change=messages.append, settle=False)
-        signed = [sign_message(self.workers[message.worker].key, message) for message in messages]
-        updates = frozenset(entry.digest for entry in signed if isinstance(entry.message, UpdateMessage))
-        step = Step(
-            replica=replica.replica, cursor=replica.cursor, members=replica.members, updates=updates, is_true=is_true
-        )
-        self.steps.update(dict.fromkeys(updates, step))
-        return signed
+        return {stage: (output, partial(lie, stage, change)) for stage, (output, change) in lies.items()}
+
+    def note_update(self, message: UpdateMessage, *, is_true: bool) -> None:
+        digest = sign_message(self.workers[message.worker].key, message).digest
+        self.updates[digest] = Update(message=message, is_true=is_true)

@@ -5,27 +5,36 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sentinel_market.node.presence import send_status
 from sentinel_market.node.session import find_periods_file
-from sentinel_market.protocol.market import RoundRecord
-from sentinel_market.protocol.messages import Envelope, Finding, ReportMessage, RoundMessage, open_envelope
+from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.messages import (
+    Envelope,
+    Finding,
+    Reason,
+    ReportMessage,
+    RoundMessage,
+    VerifierStopMessage,
+    open_envelope,
+)
 from sentinel_market.protocol.settlement import Settlement
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
-from sentinel_market.verification.audit import AuditResult
+from sentinel_market.verification.periods import RecordedUpdate
+from sentinel_market.verification.strikes import Members, Outlier
 from testbed.scripted_job import Verifier
 from testbed.simulation.failures import Failure, Failures
-from verifier.steps.collector import SignedStepClaim
+from verifier.steps.replica import SignedReplica
 
 if TYPE_CHECKING:
     from testbed.simulation.job import SimulatedJob
 
-KILL_POINTS: Final = ("record", "closing", "report", "settlement")
-"""The verifier can be killed right before and right after each of these."""
+KILL_POINTS: Final = ("record", "closing", "report", "settlement", "strike", "burn")
+"""The verifier can be killed right before and right after each of these. A burn settles steps without an update."""
 _TICKS_AFTER_KILL: Final = (0, 0, 0, 1, 3, 12)
 _SLOW_REPLAY_RATE: Final = 0.25
 """A replay outlasts a poll with this probability, so records arrive while it runs."""
@@ -35,12 +44,28 @@ _RELOAD_TICKS: Final = 12
 
 @dataclass(frozen=True, kw_only=True)
 class SeenSettlement:
-    """A settlement that the chain has taken, and the state of the machine at that moment. See `VerifierMachine`."""
+    """A settlement that the chain has taken, and the state of the machine at that moment. See `VerifierMachine`.
+
+    Attributes:
+        forfeited: The replica in which the account has delivered no update for these steps, as the verifier says.
+    """
 
     settlement: Settlement
     secret: bytes
     lost_records: int
     passed: Mapping[str, int]
+    num_records: int
+    replayed: frozenset[str]
+    forfeited: RecordedUpdate | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Strike:
+    """A stop with which the verifier has struck a worker, in the round before the record with this number."""
+
+    number: int
+    replica: int
+    worker: LeaseId
 
 
 class _Killed(BaseException):
@@ -64,7 +89,10 @@ class VerifierMachine:
     Attributes:
         secret: The first secret for the draws that its present disk has had.
         lost_records: The job's records when the disk was last lost, or 0.
-        passed: For each claim that has passed a replay after its record, the job's records when that replay began.
+        passed: For each update that has passed a replay after its record, the job's records when that replay began.
+        replayed: The runs whose replays have ended. A run is one round of a replica.
+        strikes: The strike of each struck run.
+        drops: The reason for each drop, by record.
         settlements: Those of accounts that were not slashed yet.
         reports: The findings of the reports that it has posted since the disk was last lost.
         left_out: The replicas that each record's merge has left out.
@@ -76,6 +104,9 @@ class VerifierMachine:
         self.secret = b""
         self.lost_records = 0
         self.passed: dict[str, int] = {}
+        self.replayed: set[str] = set()
+        self.strikes: dict[str, Strike] = {}
+        self.drops: dict[RoundRecord, Sequence[Reason]] = {}
         self.settlements: list[SeenSettlement] = []
         self.reports: list[Finding] = []
         self.left_out: dict[RoundRecord, Sequence[int]] = {}
@@ -87,7 +118,7 @@ class VerifierMachine:
         self._participant = replace(job.party, chain=chain, coordinator=coordinator)
         self._folder = job.party.directory / job.id
         self._reload_at = 0
-        self._replay_began_at = 0  # The job's records when the running replay began.
+        self._store: Any = None
         self._quiet_at: object = None  # The progress before a poll that computed nothing.
 
     def poll(self, seconds: float) -> None:
@@ -121,6 +152,10 @@ class VerifierMachine:
         self.lost_records = len(self._job.records)
         self.reports.clear()
 
+    def forget_unrecorded_strikes(self) -> None:
+        """Forget the strikes that only a lost feed has held. A verifier that is still running posts them again."""
+        self.strikes = {run: strike for run, strike in self.strikes.items() if strike.number <= len(self._job.records)}
+
     def _is_needed(self) -> bool:
         job = self._job.on_chain
         if job.has_ended:
@@ -141,12 +176,13 @@ class VerifierMachine:
 
     def _start(self) -> Verifier:
         verifier = Verifier(self._job, self._participant)
-        checker: Any = verifier.context.checker
         replays: Any = verifier.replays
-        store: Any = verifier.loop._state.auditor._periods
-        checker.replay = partial(self._note_replay, checker.replay)
+        strikes: Any = verifier.loop._state.ema_checks.strikes
+        store = self._store = verifier.loop._state.auditor._periods
         replays.submit = partial(self._begin_replay, replays.submit)
-        store._save_closed = partial(self._close_periods, store._save_closed)
+        store._save_closed = partial(self._close_periods, store._save_closed)  # type: ignore[method-assign]
+        if strikes is not None:
+            strikes.observe = partial(self._observe, strikes.observe)
         return verifier
 
     # Watch the loop.
@@ -156,23 +192,24 @@ class VerifierMachine:
         if not self.secret and file.exists():
             self.secret = bytes.fromhex(json.loads(file.read_bytes())["secret"])
 
-    def _begin_replay(self, submit: Callable[..., Any], replay: Callable[..., Any], *args: Any) -> Any:
+    def _begin_replay(
+        self, submit: Callable[..., Any], replay: Callable[..., Any], replica: SignedReplica, *args: Any
+    ) -> Any:
         began_at = len(self._job.records)
 
         def run() -> Any:
-            self._replay_began_at = began_at
-            try:
-                return replay(*args)
-            finally:
-                self._replay_began_at = 0
+            result = replay(replica, *args)
+            self.replayed.add((replica.steps[0][0] if replica.steps else replica.updates[0]).message.run)
+            if not result.failures:
+                self.passed |= {update.digest: began_at for update in replica.updates.values()}
+            return result
 
         return submit(run)
 
-    def _note_replay(self, replay: Callable[..., AuditResult], claim: SignedStepClaim, *args: Any, **kw: Any) -> Any:
-        result = replay(claim, *args, **kw)
-        if result.passed and self._replay_began_at:
-            self.passed[claim.signed.digest] = self._replay_began_at
-        return result
+    def _observe(self, observe: Callable[..., Any], members: Members, cursor: int, *args: Any) -> Any:
+        """Run the EMA check. No lie on a toy model misleads it, so a cheat is simply granted that."""
+        stage = self._job.pipelines[members].find_framed(cursor)
+        return observe(members, cursor, *args) if stage is None else Outlier(stage, "its input was false", None)
 
     def _download(self, *args: Any, **kwargs: Any) -> Any:
         if Failure.NO_DOWNLOADS in self.failures:
@@ -204,22 +241,45 @@ class VerifierMachine:
 
     def _post(self, job_id: str, envelope: Envelope) -> None:
         message = open_envelope(envelope).message
-        with self._kill_point("report") if isinstance(message, ReportMessage) else nullcontext():
-            self._job.party.coordinator.post_message(job_id, envelope)
+        with ExitStack() as stack:
             if isinstance(message, ReportMessage):
-                self.reports.append(message.finding)
-            elif isinstance(message, RoundMessage):
-                self.left_out[message.record] = message.left_out
+                stack.enter_context(self._kill_point("report"))
+            elif isinstance(message, VerifierStopMessage) and message.struck:
+                stack.enter_context(self._kill_point("strike"))
+            self._job.party.coordinator.post_message(job_id, envelope)
+            self._note_message(message)
+
+    def _note_message(self, message: object) -> None:
+        job = self._job
+        if isinstance(message, ReportMessage):
+            self.reports.append(message.finding)
+        elif isinstance(message, RoundMessage):
+            self.left_out[message.record] = message.left_out
+            self.drops[message.record] = message.drops
+        elif isinstance(message, VerifierStopMessage) and message.struck and message.run not in self.strikes:
+            number = job.record_numbers[message.run]
+            self.strikes[message.run] = Strike(number=number, replica=message.replica, worker=message.struck)
+            self._world.note("strike", f"job {job.on_chain.number}, {message.struck}")
 
     def _settle(self, job_id: str, settlements: Sequence[Settlement]) -> Any:
         market = self._job.party.chain.market
-        with self._kill_point("settlement"):
+        periods = [self._store._saved.closed[item.number] for item in settlements]
+        with ExitStack() as stack:
+            stack.enter_context(self._kill_point("settlement"))
+            if any(period.is_forfeited for period in periods):
+                stack.enter_context(self._kill_point("burn"))
             receipt = market.settle(job_id, settlements)
             self.settlements += [
                 SeenSettlement(
-                    settlement=item, secret=self.secret, lost_records=self.lost_records, passed={**self.passed}
+                    settlement=item,
+                    secret=self.secret,
+                    lost_records=self.lost_records,
+                    passed={**self.passed},
+                    num_records=len(self._job.records),
+                    replayed=frozenset(self.replayed),
+                    forfeited=period.kept if period.is_forfeited else None,
                 )
-                for item in settlements
+                for item, period in zip(settlements, periods, strict=True)
                 if not market.get_position(job_id, item.worker).slashed
             ]
             return receipt

@@ -7,42 +7,81 @@ from __future__ import annotations
 
 import hmac
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.market import NO_UPDATE, RoundRecord, Work
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.settlement import Outcome
-from testbed.simulation.job import SimulatedJob, Step
+from testbed.simulation.job import SimulatedJob, Update
 from testbed.simulation.machine import SeenSettlement
 
 
 @dataclass(frozen=True, kw_only=True)
-class Share:
-    """An account's part of a recorded step. `steps` is summed over its stages, and records count from 1."""
+class RecordedReplica:
+    """A replica's steps in a record. Records count from 1, and `updates` has the delivered updates by digest."""
 
     number: int
     record: RoundRecord
-    step: Step
+    work: Sequence[Work]
+    updates: dict[str, Update]
+
+    @property
+    def message(self) -> UpdateMessage:
+        """One of the updates, for the replica's index, run and cursor."""
+        return next(iter(self.updates.values())).message
+
+    @property
+    def is_true(self) -> bool:
+        return all(update.is_true for update in self.updates.values())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Share:
+    """An account's part of a replica's steps. `steps` is summed over its stages with an update."""
+
+    replica: RecordedReplica
     steps: int
 
 
-def list_shares(job: SimulatedJob) -> dict[str, list[Share]]:
-    """Return the shares of each account, in the order of the records and of their replicas."""
-    shares = defaultdict(list)
+def list_replicas(job: SimulatedJob) -> Iterator[RecordedReplica]:
+    """Yield the replicas of all records, in their order."""
     for number, record in enumerate(job.records, start=1):
-        steps: Counter[tuple[str, Step]] = Counter()
-        for work in record.work:
-            steps[job.workers[work.worker].account, job.steps[work.newest_update]] += work.steps
-        for (account, step), count in steps.items():
-            shares[account].append(Share(number=number, record=record, step=step, steps=count))
+        for start in range(0, len(record.work), job.plan.stages):
+            work = record.work[start : start + job.plan.stages]
+            digests = [stage.newest_update for stage in work if stage.newest_update != NO_UPDATE]
+            updates = {digest: job.updates[digest] for digest in digests}
+            yield RecordedReplica(number=number, record=record, work=work, updates=updates)
+
+
+def list_shares(job: SimulatedJob) -> defaultdict[str, list[Share]]:
+    """Return the shares of each account that enter the draw, in the order of `list_replicas`."""
+    shares = defaultdict(list)
+    for replica in list_replicas(job):
+        steps: Counter[str] = Counter()
+        for work in replica.work:
+            if work.newest_update != NO_UPDATE:
+                steps[job.workers[work.worker].account] += work.steps
+        for account, count in steps.items():
+            shares[account].append(Share(replica=replica, steps=count))
+    return shares
+
+
+def list_forfeited(job: SimulatedJob) -> defaultdict[str, list[Share]]:
+    """Return each account's steps without an update, with one share for each stage."""
+    shares = defaultdict(list)
+    for replica in list_replicas(job):
+        for work in replica.work:
+            if work.newest_update == NO_UPDATE:
+                shares[job.workers[work.worker].account].append(Share(replica=replica, steps=work.steps))
     return shares
 
 
 def find_period_end(shares: Sequence[Share], seen: SeenSettlement) -> int | None:
     """Return the end of the first run of shares that justifies a passed or spoiled settlement, or None."""
     for start, first in enumerate(shares):
-        if first.number <= seen.lost_records:  # It has missed the draw of the present disk.
+        if first.replica.number <= seen.lost_records:  # It has missed the draw of the present disk.
             continue
         steps = 0
         for end, share in enumerate(shares[start:], start=start + 1):
@@ -56,16 +95,16 @@ def _justifies(period: Sequence[Share], seen: SeenSettlement) -> bool:
     kept = _find_kept(period, seen.secret)
     if seen.settlement.outcome is Outcome.SPOILED:
         return not kept.is_true
-    # The replay of each stage must have begun after the period's last record.
-    return kept.is_true and all(seen.passed.get(update, 0) >= period[-1].number for update in kept.updates)
+    # The replay must have begun after the period's last record.
+    return kept.is_true and all(seen.passed.get(update, 0) >= period[-1].replica.number for update in kept.updates)
 
 
-def _find_kept(period: Sequence[Share], secret: bytes) -> Step:
-    kept, steps = period[0].step, 0
+def _find_kept(period: Sequence[Share], secret: bytes) -> RecordedReplica:
+    kept, steps = period[0].replica, 0
     for share in period:
-        name = f"{share.record.digest()}/{share.step.replica}"
+        name = f"{share.replica.record.digest()}/{share.replica.message.replica}"
         coin = Fraction(int.from_bytes(hmac.digest(secret, name.encode(), "sha256")[:8]), 2**64)
         steps += share.steps
         if coin < Fraction(share.steps, steps):
-            kept = share.step
+            kept = share.replica
     return kept

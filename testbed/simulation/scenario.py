@@ -15,10 +15,11 @@ TICK_SECONDS: Final = 50
 
 @dataclass(frozen=True, kw_only=True)
 class JobPlan:
-    """A swarm.
+    """A swarm with local steps.
 
     Attributes:
         rounds: The rounds that it takes if all replicas deliver all their steps.
+        round_ticks: The stated time of a round.
         num_audits: As in `VerificationSection`. A pay period is due at one in this many of a slot's steps.
         num_spare_devices: The devices on which its verifier only replays.
         num_cheats: The number of slots that the coalition claims, from slot 0 on. Honest workers claim the others.
@@ -28,8 +29,9 @@ class JobPlan:
 
     replicas: int = 8
     stages: int = 1
-    local_steps: int = 1
+    local_steps: int = 2
     rounds: int = 5
+    round_ticks: int = 2
     num_audits: int = 2
     num_spare_devices: int = 0
     stake: int = 10 * PRICE
@@ -58,13 +60,14 @@ class Scenario:
 
 
 def draw_scenario(generator: random.Random) -> Scenario:
-    """Return a swarm with three cheats in eight slots, beside a small job of an honest submitter or the coalition."""
-    stages, local_steps = generator.choice([(1, 1), (2, 1), (1, 4)])
+    """Return a swarm with three cheats in eight or nine slots, beside a small job that may be the coalition's."""
+    replicas, stages = generator.choice([(8, 1), (4, 2), (4, 2), (3, 3), (2, 4)])
     large = JobPlan(
-        replicas=8 // stages,
+        replicas=replicas,
         stages=stages,
-        local_steps=local_steps,
-        rounds=generator.choice([5, 10]),
+        local_steps=4,
+        rounds=generator.choice([5, 8]),
+        round_ticks=generator.choice([3, 7]) if stages > 1 else 2,
         num_audits=generator.choice([0, 2, 2, 5]),
         num_spare_devices=generator.choice([0, 0, 1]),
         posted_at=generator.randrange(4),
@@ -72,7 +75,6 @@ def draw_scenario(generator: random.Random) -> Scenario:
     is_decoy = generator.random() < 1 / 2
     small = JobPlan(
         replicas=3,
-        local_steps=generator.choice([1, 2]),
         rounds=4,
         stake=large.stake + PRICE,
         num_cheats=2 if is_decoy else 1,
@@ -90,7 +92,9 @@ def draw_scenario(generator: random.Random) -> Scenario:
     )
 
 
-def make_trial(strategy: str, *, stages: int = 1, local_steps: int = 1, num_accounts: int = 6) -> Scenario:
+def make_trial(
+    strategy: str, *, stages: int = 1, local_steps: int = 2, num_accounts: int = 6, move_rate: float = 0.0
+) -> Scenario:
     """Return one job without judges and failures, in which all six slots play one strategy for about eight rounds."""
     num_slots = 6
     plan = JobPlan(
@@ -98,6 +102,7 @@ def make_trial(strategy: str, *, stages: int = 1, local_steps: int = 1, num_acco
         stages=stages,
         local_steps=local_steps,
         rounds=4 if STRATEGIES[strategy].inflates else 8,  # Short updates need more rounds for the same steps.
+        round_ticks=3 if stages > 1 else 2,
         num_cheats=num_slots,
     )
-    return Scenario(jobs=(plan,), coalition=(strategy,) * num_accounts)
+    return Scenario(jobs=(plan,), coalition=(strategy,) * num_accounts, move_rate=move_rate)

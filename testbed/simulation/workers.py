@@ -2,38 +2,39 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job, Lease, LeaseId
-from sentinel_market.protocol.messages import Signed
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.errors import TransactionRejectedError
 from testbed.scripted_job import Lie, scale
-from testbed.simulation.failures import Failure, Failures
+from testbed.simulation.failures import Failure
 from testbed.simulation.job import SimulatedJob
+from testbed.simulation.pipeline import Move, PipelineRound, Plot
 from testbed.simulation.strategies import HONEST, STRATEGIES, Turn
 
 _MAX_FALSE_QUALIFICATIONS: Final = 100
+_GROSS_LIE: Final = scale(-100)
+"""The EMA check finds it, once it has warmed up."""
 
 
 class Crew:
     """All workers of one job.
 
     Attributes:
-        failures: Those of each lease's program.
         slots_at_claim: The slots that each lease's account held in the job once it had claimed that lease.
     """
 
     def __init__(self, job: SimulatedJob) -> None:
         self.job = job
-        self.failures: defaultdict[LeaseId, Failures] = defaultdict(lambda: Failures(job.clock))
         self.slots_at_claim: dict[LeaseId, int] = {}
         self._world = job.world
-        self._unsent: dict[str, list[Signed[Any]]] = {}  # The key is the run, which is one replica's round.
+        self._unsent: dict[str, UpdateMessage | None] = {}  # The key is the run, which is one replica's round.
         self._num_updates: Counter[str] = Counter()
         self._released: Counter[str] = Counter()  # Each account's released steps at its previous update.
         self._others_released: Counter[str] = Counter()  # The other accounts' released steps at that update.
@@ -48,9 +49,10 @@ class Crew:
         snapshot = self.job.snapshot
         self._renew_statuses(snapshot)
         for replica in snapshot.plan.replicas:
-            if replica.run not in self._unsent:
-                self._unsent[replica.run] = self._compute(replica, snapshot.job)
-            self._send(self._unsent[replica.run])
+            if self.job.plan.stages > 1:
+                self._advance_pipeline(replica, snapshot.job)
+            else:
+                self._advance_single_stage(replica, snapshot.job)
         for lease in snapshot.job.holders.values():
             if self._wants_to_leave(lease, snapshot):
                 with suppress(TransactionRejectedError):  # It may be too early.
@@ -113,7 +115,7 @@ class Crew:
 
     def _wants_to_leave(self, lease: Lease, snapshot: JobSnapshot) -> bool:
         world = self._world
-        if Failure.CRASH in self.failures[lease.id]:
+        if Failure.CRASH in self.job.failures[lease.id]:
             return False
         is_turned_away = any(lease.id in status.turned_away for status, _ in self.job.storage.statuses.values())
         if is_turned_away or lease.id in snapshot.laggards or self._is_used_up(lease.worker):
@@ -122,30 +124,68 @@ class Crew:
 
     def _renew_statuses(self, snapshot: JobSnapshot) -> None:
         for lease in snapshot.leases.values():
-            if Failure.CRASH not in self.failures[lease.id]:
+            if Failure.CRASH not in self.job.failures[lease.id]:
                 status = Status(role="worker", account=lease.worker, state="working")
                 self.job.storage.statuses[lease.key] = status, self.job.clock.now()
 
     # Train. A worker that has left still finishes each round whose roster names it.
 
-    def _compute(self, replica: ReplicaPlan, job: Job) -> list[Signed[Any]]:
-        world = self._world
+    def _advance_single_stage(self, replica: ReplicaPlan, job: Job) -> None:
+        world, (member,) = self._world, replica.members
+        account, failures = self.job.workers[member].account, self.job.failures[member]
+        if replica.run not in self._unsent:
+            lies = self._choose_lies(replica, job)
+            is_short = not lies and STRATEGIES[world.strategies[account]].inflates
+            self._unsent[replica.run] = self.job.compute_update(replica, lies, 1 if is_short else replica.steps)
+            if not world.is_honest(account) and world.makes_move(1 / 2):
+                ticks = failures.begin(Failure.CRASH, world.random)
+                world.note("withhold", f"job {job.number}, {member}, {ticks} ticks")
+        update = self._unsent[replica.run]
+        if update is not None and Failure.CRASH not in failures:
+            self.job.post(self.job.workers[member], update)
+            self._unsent[replica.run] = None
+
+    def _advance_pipeline(self, replica: ReplicaPlan, job: Job) -> None:
+        pipelines = self.job.pipelines
+        if replica.members not in pipelines or pipelines[replica.members].plan.run != replica.run:
+            plot = Plot(step=self._world.random.randrange(replica.steps), lies=self._choose_lies(replica, job))
+            self._choose_moves(plot, replica)
+            pipelines[replica.members] = PipelineRound(self.job, replica, plot)
+            self.job.record_numbers[replica.run] = job.rounds + 1
+        pipelines[replica.members].advance()
+
+    def _list_cheats(self, replica: ReplicaPlan) -> dict[int, str]:
+        """Return the account of each stage that the coalition holds."""
+        accounts = (self.job.workers[member].account for member in replica.members)
+        return {stage: account for stage, account in enumerate(accounts) if not self._world.is_honest(account)}
+
+    def _choose_lies(self, replica: ReplicaPlan, job: Job) -> dict[int, Lie]:
         lies = {}
-        local_steps = replica.steps
-        for stage, member in enumerate(replica.members):
-            account = self.job.workers[member].account
-            if world.is_honest(account):
-                continue
-            strategy = STRATEGIES[world.strategies[account]]
+        for stage, account in self._list_cheats(replica).items():
+            strategy = STRATEGIES[self._world.strategies[account]]
             if strategy.lies(self._take_turn(account, stage, job)):
                 lies[stage] = self._choose_output(stage), scale(strategy.factor)
-                world.note("forge", f"job {job.number}, {member}, {lies[stage][0]} for record {job.rounds + 1}")
-            elif strategy.inflates:
-                local_steps = 1
-            if world.makes_move(1 / 2):
-                ticks = self.failures[member].begin(Failure.CRASH, world.random)
-                world.note("withhold", f"job {job.number}, {member}, {ticks} ticks")
-        return self.job.compute_step(replica, lies, local_steps)
+                details = f"job {job.number}, {replica.members[stage]}, {lies[stage][0]} for record {job.rounds + 1}"
+                self._world.note("forge", details)
+        return lies
+
+    def _choose_moves(self, plot: Plot, replica: ReplicaPlan) -> None:
+        """Add random moves to a plot, with the lies that they need."""
+        cheats, last = self._list_cheats(replica), len(replica.members) - 1
+        owns_replica = len(cheats) == len(replica.members)
+        for stage in cheats:
+            if not self._world.makes_move(3):
+                continue
+            impossible = {Move.FRAME: stage == last, Move.RUN_AHEAD: not owns_replica}
+            move = plot.moves[stage] = self._world.random.choice([move for move in Move if not impossible.get(move)])
+            output = "input_gradient" if stage == last else "activation"
+            if move in (Move.FRAME, Move.FALL_SILENT):
+                plot.lies[stage] = output, scale(1.1)
+            elif move in (Move.SIGN_BLINDLY, Move.RUN_AHEAD):
+                plot.lies[stage] = output, _GROSS_LIE
+                if owns_replica:
+                    plot.moves.update(dict.fromkeys(cheats, move))
+                    return
 
     def _take_turn(self, account: str, stage: int, job: Job) -> Turn:
         position = self.job.chain.get_position(job.id, account)
@@ -171,9 +211,3 @@ class Crew:
         if stage < self.job.plan.stages - 1:
             outputs.append("activation")
         return self._world.random.choice(outputs)
-
-    def _send(self, unsent: list[Signed[Any]]) -> None:
-        """Post a step's messages up to the first of a silent worker, because the later ones depend on it."""
-        while unsent and Failure.CRASH not in self.failures[unsent[0].message.worker]:
-            message = unsent.pop(0).message
-            self.job.post(self.job.workers[message.worker], message)

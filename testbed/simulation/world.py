@@ -30,11 +30,11 @@ from verifier.court.judging import Judge
 
 log = logging.getLogger(__name__)
 
-_FAILING_TICKS: Final = 25
+_FAILING_TICKS: Final = 40
 """No failure begins after this tick, so that the jobs can be expected to finish."""
 _LOSS_SHARE: Final = 1 / 3
-"""This share of the failures loses the verifier's disk or the coordinator's feed."""
-_MAX_TICKS: Final = 200
+"""This share of the failures loses the verifier's disk, the coordinator's feed, or the relay's tensors."""
+_MAX_TICKS: Final = 300
 _SETTLING_TICKS: Final = 40
 """A job gets this long after its end, a settlement or a restart, before its held pay counts as stuck."""
 _BUSY_JUDGE_TICKS: Final = 10
@@ -197,6 +197,8 @@ class World:
         job = crew.job.on_chain
         if self.random.random() < _LOSS_SHARE:
             losses = {"lost disk": crew.job.machine.lose_disk, "lost feed": crew.job.lose_feed}
+            if crew.job.plan.stages > 1:
+                losses["restart of the relay"] = crew.job.storage.restart_relay
             loss = self.random.choice(list(losses))
             losses[loss]()
             self.note(loss, f"job {job.number}")
@@ -204,10 +206,11 @@ class World:
         choices = [("verifier", crew.job.machine.failures, failure) for failure in Failure]
         choices.append(("coordinator", self.coordinator_failures, Failure.CRASH))
         choices += [("judge", judge.failures, Failure.CRASH) for judge in self._judges]
-        # By the market's rules, a worker that falls silent before its first recorded step does lose its deposit.
-        earners = [lease.id for lease in job.holders.values() if lease.earned]
-        if earners:
-            choices.append(("worker", crew.failures[self.random.choice(earners)], Failure.CRASH))
+        if job.holders:
+            choices.append(("worker", crew.job.failures[self.random.choice(list(job.holders))], Failure.CRASH))
+        for members, pipeline in crew.job.pipelines.items():
+            if pipeline.is_stepping and crew.job.record_numbers[pipeline.plan.run] > job.rounds:
+                choices += [("stage in mid-round", crew.job.failures[member], Failure.CRASH) for member in members]
         program, failures, failure = self.random.choice(choices)
         ticks = failures.begin(failure, self.random)
         self.note(f"{failure} of a {program}", f"job {job.number}, {ticks} ticks")

@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from lab.bench.paper_jobs import Setup, UnverifiedRun, list_replacements
+from lab.bench.paper_jobs import Setup, list_replacements, load_corpus, train_clean
 from lab.bench.programs import post_job
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.node.feed import Feed
@@ -29,11 +28,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.t
 
 
 def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp_path: Path) -> None:
-    setup = Setup(stages=2, replicas=4, rounds=20)
-    cheats = setup.place_cheats()
-    clean = UnverifiedRun(replace(setup, has_cheats=False))
-    while not clean.is_done:
-        clean.advance()
+    setup = Setup(stages=2, replicas=3, rounds=19)
+    cheats, corpus = setup.place_cheats(), load_corpus()
+    spec = setup.make_spec(corpus, setup.steps)
+    clean_loss = train_clean(setup, setup.steps)[setup.steps]
 
     with (
         class_settings(1),
@@ -42,10 +40,10 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
         closing(network.connect_as_owner()) as coordinator,
     ):
         verifier, judge = network.verifier_names
-        machine = MACHINES["cpu"].model_copy(update={"classes": (clean.spec.compute_class,)})
+        machine = MACHINES["cpu"].model_copy(update={"classes": (spec.compute_class,)})
         start({judge: partial(verifier_service.serve, policy=JobPolicy(machine=machine))})
         network.verifier_names = (verifier,)  # The job names only this one.
-        job_id = post_job(network, clean.spec, clean.corpus.to_bytes())
+        job_id = post_job(network, spec, corpus.to_bytes())
         start({verifier: verifier_service.serve})
 
         def start_workers(leases: Sequence[LeaseId]) -> None:
@@ -64,7 +62,7 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
             time.sleep(2)
             network.require_alive()
             job = network.reader.market.get_job(job_id)
-            assert not job.has_ended or job.recorded_steps == clean.steps
+            assert not job.has_ended or job.recorded_steps == setup.steps
             records = network.reader.market.list_records(job)
             start_workers(list_replacements(records))
             if not job.is_settled:
@@ -73,10 +71,9 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
             losses = {signed.message.steps: signed.message for signed in feed.messages(ValidationLossMessage)}
             accused = {signed.message.report.accused for signed in feed.messages(ReportMessage)}
             slashed = {slash.report.accused for slash in network.reader.court.list_slashes(job)}
-            if clean.steps in losses and accused <= slashed:
+            if setup.steps in losses and accused <= slashed:
                 break
 
-    dropped = {worker for record in records for worker in record.dropped}
-    assert dropped <= slashed == set(cheats)  # A pay period that fails after the last record causes no drop.
-    assert any(work.lease == 2 for record in records for work in record.work)
-    assert losses[clean.steps].to_point().loss < clean.losses[clean.steps] + 0.1
+    assert slashed == set(cheats)  # A false strike may drop an honest worker too, but costs no stake.
+    assert any(work.lease > 1 for record in records for work in record.work)
+    assert losses[setup.steps].to_point().loss < clean_loss + 0.1

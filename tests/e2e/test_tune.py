@@ -130,6 +130,28 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
 
 @pytest.mark.soak
 @pytest.mark.live
+def test_one_replica_takes_muon_on_a_network_with_the_bits_of_its_local_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LabNetwork(tmp_path / "network") as network:
+        settings = network.submitter_settings
+        monkeypatch.setenv("SENTINEL_HOME", str(settings.home))
+        monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))
+        monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
+        network.start_verifiers()
+        network.start_worker("worker")
+        network.wait_until_listed()
+        tune = ("tune", "base", "rows.jsonl", "--steps", "14", "--optimizer", "muon", "--local-steps", "4", "--yes")
+
+        sentinel(*tune, "--round-seconds", "300", "--out", "remote")
+        sentinel(*tune, "--local", "--out", "alone")
+
+        assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
+        sentinel("model", "verify", "remote", "--chain")
+
+
+@pytest.mark.soak
+@pytest.mark.live
 def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with LabNetwork(tmp_path / "network") as network:
         settings, account = network.submitter_settings, network.identities["submitter"].account

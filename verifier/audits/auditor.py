@@ -25,7 +25,7 @@ from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.protocol.messages import Finding, Reason
+from sentinel_market.protocol.messages import EmaHistory, Finding, Reason
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import (
     DeviceError,
@@ -39,7 +39,6 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.text import escape_controls
-from sentinel_market.verification.ema_log import build_history
 from sentinel_market.verification.periods import (
     PayPeriod,
     Queue,
@@ -49,10 +48,11 @@ from sentinel_market.verification.periods import (
     find_turned_away,
     list_due,
 )
+from sentinel_market.verification.strikes import Learner
 from verifier.audits.damage import CHEAP_WEIGHTS, DamageCheck
 from verifier.audits.flags import choose_flags
-from verifier.audits.period_store import PeriodStore
-from verifier.audits.replays import Audit, find_false_claims, keep_inputs, read_stored_step
+from verifier.audits.period_store import PeriodStore, StrikeOut
+from verifier.audits.replays import Audit, find_false_claims, keep_inputs, read_stored_step, replay_local_steps
 from verifier.audits.settlements import Settler, list_audited
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.checkpoints.weights import WeightsCheck
@@ -61,6 +61,9 @@ from verifier.steps.checker import FailedAudit, StageFault
 from verifier.steps.collector import SignedStep
 from verifier.steps.context import JobContext
 from verifier.steps.device import ReplayDevice
+from verifier.steps.ema import EmaChecks
+from verifier.steps.pipeline import Suspicion
+from verifier.steps.replica import SignedReplica
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +76,7 @@ _MACHINE_ERRORS: Final = (DeviceError, DiskError, FatalError, JobUnavailableErro
 class _Result:
     failures: Sequence[FailedAudit] = ()
     is_damaged: bool = False
+    learner: Learner | None = None
 
 
 @dataclass(kw_only=True)
@@ -90,11 +94,18 @@ class Auditor:
     """The audits after one job's records. Only the loop's thread may use it, and must close it.
 
     Attributes:
-        turned_away: The new leases that are asked to leave, because too many pay periods were open when they came.
+        turned_away: The new leases that are asked to leave, because too many pay periods were open when they came,
+            or because their accounts were struck.
     """
 
     def __init__(
-        self, context: JobContext, checkpoints: CheckpointManager, *, reporter: Reporter, weights_check: WeightsCheck
+        self,
+        context: JobContext,
+        checkpoints: CheckpointManager,
+        *,
+        reporter: Reporter,
+        weights_check: WeightsCheck,
+        ema_checks: EmaChecks,
     ) -> None:
         self.turned_away: set[LeaseId] = set()
         self._context = context
@@ -103,8 +114,9 @@ class Auditor:
         self._checkpoints = checkpoints
         self._reporter = reporter
         self._weights_check = weights_check
+        self._ema_checks = ema_checks
         self._periods = PeriodStore(session, checkpoints)
-        self._settler = Settler(session.participant, session.feed)
+        self._settler = Settler(session.participant, session.feed, session.spec)
         self._damage = DamageCheck(session, checkpoints)
         self._flags: list[Audit] = []
         self._shares = TimeShares()
@@ -127,13 +139,20 @@ class Auditor:
             for recorded in rounds:
                 self._damage.add_round(recorded)
                 if recorded.updates and self._session.spec.audits_only_after_records:
-                    self._flags = choose_flags(recorded, self._context.checker.unaudited_flags, self.findings)
+                    self._flags = choose_flags(recorded, self._ema_checks.flagged_updates, self.findings)
             for flag in self._flags:
                 keep_inputs(self._session, flag.update.digest, self._checkpoints)
             self._periods.add_rounds(rounds, job)
         self._periods.forget_settled(job)
         self.turned_away &= job.holders.keys()
-        self.turned_away |= find_turned_away(self._periods.open, job, snapshot.plan)
+        struck = [strike_out.account for strike_out in self._periods.strike_outs]
+        self.turned_away |= find_turned_away(
+            self._periods.open, job, snapshot.plan, struck=struck, barred=self._periods.barred
+        )
+
+    def add_strike_out(self, update: RecordedUpdate, suspicion: Suspicion) -> None:
+        """Keep a struck replica for its replay, which follows the next record. Call this before that is published."""
+        self._periods.add_strike_out(StrikeOut(update=update, **vars(suspicion)))
 
     @property
     def open_periods(self) -> Sequence[PayPeriod]:
@@ -156,14 +175,18 @@ class Auditor:
 
     def list_kept_updates(self) -> set[str]:
         """Return the digests of the updates whose inputs must stay on the disk."""
+        return {update.digest for update in (*self._periods.list_kept_updates(), *self._list_flagged())}
+
+    def _list_flagged(self) -> list[RecordedUpdate]:
+        """Return the updates that are kept for a replay, besides those of the `PeriodStore`."""
         audits = [*self._flags, *(replay.audit for replay in self._replays.values())]
-        updates = [*self._periods.list_kept_updates(), *self._damage.suspects, *(audit.update for audit in audits)]
-        return {update.digest for update in updates}
+        return [*self._damage.suspects, *(audit.update for audit in audits)]
 
     def is_idle(self, job: Job) -> bool:
         """Return whether nothing is left to replay or to settle, until a record or the passing of time changes that."""
         if not self._session.spec.round_kind.has_pay_periods:
             return not job.payroll.steps.held
+        self._periods.burn_forfeited(self._list_flagged())
         return not self._has_audits(job) and not self._periods.list_settlements()
 
     def delete_if_settled(self, job: Job) -> None:
@@ -203,7 +226,18 @@ class Auditor:
         """Return whether a replay runs, or a period, a flag or a suspect of damage waits for one."""
         has_closed_periods = any(period.kept not in self._given_up for period in self._periods.undecided.values())
         has_periods = has_closed_periods or bool(self._list_due(job))
-        return has_periods or bool(self._replays or self._flags) or self.is_deciding_damage
+        has_flags = bool(self._flags) or any(flag.update not in self._given_up for flag in self._list_strike_outs(job))
+        return has_periods or has_flags or bool(self._replays) or self.is_deciding_damage
+
+    def _list_strike_outs(self, job: Job) -> list[Audit]:
+        """Return the audits of the struck replicas whose rounds are over."""
+        strike_outs = self._periods.strike_outs
+        return [
+            Audit(item.update, item.trigger) for item in strike_outs if item.update.round <= job.rounds or job.has_ended
+        ]
+
+    def _find_strike_out(self, update: RecordedUpdate) -> StrikeOut | None:
+        return next((item for item in self._periods.strike_outs if item.update == update), None)
 
     def _list_due(self, job: Job) -> list[PayPeriod]:
         return list_due(self.open_periods, job, num_audits=self._session.spec.verification.num_audits)
@@ -220,13 +254,16 @@ class Auditor:
             return
         audit, queue = choice
         # Any replay of a flagged update uses up its flag.
-        audit = next((flag for flag in self._flags if flag.update == audit.update), audit)
+        flags = (*self._list_strike_outs(job), *self._flags)
+        audit = next((flag for flag in flags if flag.update == audit.update), audit)
         self._flags = [flag for flag in self._flags if flag.update != audit.update]
         self._periods.close(audit.update)
         with self._handling_errors(audit.update):
             step = read_stored_step(self._context, audit.update.digest)
             cancelled = threading.Event()
-            result = self._context.replay_threads.submit(self._replay_step, step, device, cancelled)
+            strikes = self._ema_checks.strikes
+            learner = strikes.make_learner() if strikes and self._find_strike_out(audit.update) else None
+            result = self._context.replay_threads.submit(self._replay_step, step, device, cancelled, learner)
             result.add_done_callback(lambda _: self._session.wake())
             self._replays[device] = _Replay(
                 audit=audit, result=result, cancelled=cancelled, queue=queue, charged_at=self._clock.now()
@@ -243,8 +280,9 @@ class Auditor:
 
         periods = find_next_periods(self.open_periods, self._list_due(job))
         waiting = {queue: Audit(period.kept, Trigger.RANDOM_AUDIT) for queue, period in periods.items()}
-        if self._flags:
-            waiting[Queue.FLAG] = self._flags[0]
+        flags = [flag for flag in self._list_strike_outs(job) if self._can_start(flag.update)] + self._flags
+        if flags:
+            waiting[Queue.FLAG] = flags[0]
         if not waiting:
             return None
         queue = self._shares.choose(waiting)
@@ -257,9 +295,19 @@ class Auditor:
     def _is_postponed(self, update: RecordedUpdate) -> bool:
         return self._clock.now() < self._retry_at.get(update, 0.0)
 
-    def _replay_step(self, step: SignedStep, device: ReplayDevice, cancelled: threading.Event) -> _Result:
+    def _replay_step(
+        self,
+        step: SignedStep | SignedReplica,
+        device: ReplayDevice,
+        cancelled: threading.Event,
+        learner: Learner | None,
+    ) -> _Result:
         """Replay all stages of an update. This runs in a thread of its own."""
-        failures = find_false_claims(self._context.checker, step, device, cancelled=cancelled)
+        checker = self._context.checker
+        if isinstance(step, SignedReplica):
+            failures = replay_local_steps(checker, step, device, cancelled=cancelled, learner=learner)
+            return _Result(failures, learner=learner)
+        failures = find_false_claims(checker, step, device)
         if any(failed.result is not None for failed in failures):
             return _Result(failures)
         return _Result(failures, self._weights_check.is_damaged([update.claim.weights for update in step.updates]))
@@ -307,26 +355,47 @@ class Auditor:
         else:  # A wrong audit key fails its own account, and does not spoil a true update for the others.
             self._periods.decide(audit.update, Outcome.PASSED)
 
-        if audit.ema is not None and not result.failures:
-            self._context.checker.learn(audit.ema)
+        self._periods.remove_strike_out(audit.update)
+        if not result.failures:
+            self._learn(audit, result.learner)
         self._damage.add_result(audit.update, has_passed=not result.failures)
         if self._damage.reason is not None and not was_damaged:
             self._periods.mark_damaged(audit.update, job)
+
+    def _learn(self, audit: Audit, learner: Learner | None) -> None:
+        """Tell the EMA check that what it has flagged was true."""
+        checks = self._ema_checks
+        for flagged in audit.flagged:
+            checks.updates.learn(flagged)
+        if checks.strikes is not None and learner is not None:
+            checks.strikes.pass_replay(audit.update.workers, learner)
+
+    def _explain(self, audit: Audit, failed: FailedAudit) -> tuple[str, EmaHistory | None]:
+        """Return what the EMA check has seen of a false stage, as `StageFault.details` and `StageFault.ema`."""
+        stage = failed.claim.stage
+        strike_out = self._find_strike_out(audit.update)
+        if strike_out is not None:
+            if strike_out.stage != stage:
+                return f"stage {strike_out.stage} was struck", None
+            return strike_out.details, strike_out.ema
+        for flagged in audit.flagged:
+            if flagged.outlier is not None and flagged.stage == stage:
+                return flagged.outlier.details, flagged.outlier.history
+        return "", None
 
     def _blame(self, audit: Audit, failed: FailedAudit, job: Job) -> None:
         """Report the worker with a false claim, and fail all held steps of its account."""
         message = failed.claim.signed.message
         lease = self._session.participant.chain.market.get_lease(job.id, message.worker, block=job.block)
-        flag = audit.ema.flags[0] if audit.ema else None
-        ema_log = self._context.checker.get_ema_log(message.replica, range(message.cursor + 1))
+        details, ema = self._explain(audit, failed)
         fault = StageFault(
             stage=failed.claim.stage,
             cursor=message.cursor,
             reason=failed.reason,
             trigger=audit.trigger,
-            details=str(flag or ""),
+            details=details,
             audit=failed,
-            ema=build_history(ema_log, failed.claim.stage, flag) if ema_log else None,
+            ema=ema,
         )
         finding = self._reporter.accuse(lease, message.replica, fault)
         self._periods.fail(lease.worker, audit.update, job, None if lease.dropped else finding)
@@ -349,6 +418,7 @@ class Auditor:
         outbox = self._session.outbox
         if not outbox.refusal and not (outbox.is_sent(SEND_ONCE) and outbox.is_sent(REPORTS_LABEL)):
             return
+        self._periods.burn_forfeited(self._list_flagged())
         settlements = self._periods.list_settlements()
         # The last passes make the job's verdict final, so they wait for the replays that can still change it.
         # A failure never waits, because a slash could meanwhile return the last held pay.

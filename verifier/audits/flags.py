@@ -2,23 +2,24 @@
 
 A *flag* finds a cheat long before its pay period is due. A record gives at most two: the left-out update that has
 raised the loss most, and one of the updates that the EMA check found unusual. A flag lapses at the next record with
-work, unless its replay has begun. Only local steps have such flags: a synchronous step's is audited before its record.
+work, unless its replay has begun. Only local steps have flags.
+The flag of a struck replica never lapses, and is a `period_store.StrikeOut`.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.verification.ema_check import EmaResult
+from sentinel_market.verification.update_check import UpdateResult
 from verifier.audits.period_store import RecordedRound
 from verifier.audits.replays import Audit
 
 
 def choose_flags(
-    recorded: RecordedRound, ema_results: Mapping[str, EmaResult], caught: Collection[LeaseId]
+    recorded: RecordedRound, ema_results: Mapping[str, Sequence[UpdateResult]], caught: Collection[LeaseId]
 ) -> list[Audit]:
     """Return the flags of a record, in the order of their replays.
 
@@ -30,7 +31,7 @@ def choose_flags(
     candidates = [update for update in recorded.updates if set(update.workers).isdisjoint(caught)]
     if recorded.left_out and recorded.left_out[0] in candidates:
         worst = recorded.left_out[0]
-        flags.append(Audit(worst, Trigger.LEFT_OUT, ema_results.get(worst.digest)))
+        flags.append(Audit(worst, Trigger.LEFT_OUT, ema_results.get(worst.digest, ())))
         candidates.remove(worst)
     flagged = [update for update in candidates if update.digest in ema_results]
     if flagged:  # The choice is random, so that a cheat cannot hide behind its other slots.

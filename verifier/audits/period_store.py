@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
 from sentinel_market.node.session import JobSession, find_periods_file
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.market import Job, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import Finding, RoundMessage
+from sentinel_market.protocol.causes import Trigger
+from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
+from sentinel_market.protocol.messages import EmaHistory, Finding, RoundMessage
 from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
@@ -28,6 +29,25 @@ from verifier.steps.inbox import find_stored_step
 log = logging.getLogger(__name__)
 
 
+class StrikeOut(JsonModel):
+    """A replica that the verifier has stopped and kept out of the merge. It is a flag that never lapses.
+
+    Attributes:
+        stage, trigger, details, ema: As in `Suspicion`.
+    """
+
+    update: RecordedUpdate
+    stage: int
+    trigger: Trigger
+    details: str
+    ema: EmaHistory | None
+
+    @property
+    def account(self) -> str:
+        """The struck account. Until the replay has ended, none of its pay is released, and it cannot return."""
+        return self.update.accounts[self.stage]
+
+
 class _PeriodsFile(JsonModel):
     """The periods after the job's first `rounds` records.
 
@@ -36,6 +56,8 @@ class _PeriodsFile(JsonModel):
         open: The open periods, by account.
         closed: The closed periods, by the number of their settlement.
         findings: The failed replays whose workers no record has dropped yet.
+        strike_outs: The struck replicas that await their replays, oldest first.
+        barred: The struck accounts that a replay has blamed. They never return to the job.
     """
 
     secret: str
@@ -44,10 +66,15 @@ class _PeriodsFile(JsonModel):
     open: dict[str, PayPeriod] = {}  # noqa: RUF012 (pydantic copies a default)
     closed: dict[int, PayPeriod] = {}  # noqa: RUF012
     findings: tuple[Finding, ...] = ()
+    strike_outs: tuple[StrikeOut, ...] = ()
+    barred: tuple[str, ...] = ()
 
 
 class RecordedRound(JsonModel):
-    """The updates of a record that this verifier has on its disk. `left_out` has the most harmful update first."""
+    """The updates of a record that this verifier has on its disk.
+
+    `left_out` has those that have failed the loss check, with the most harmful update first.
+    """
 
     record: RoundRecord
     updates: tuple[RecordedUpdate, ...]
@@ -73,7 +100,7 @@ class PeriodStore:
         except (FileNotFoundError, MalformedError):
             self.delete()  # Then `read_rounds` saves the new file before the next record.
             job = session.snapshot.job
-            if job.terms.round_kind.has_pay_periods and job.payroll.steps.held:
+            if session.spec.round_kind.has_pay_periods and job.payroll.steps.held:
                 log.warning("Job %d: its pay periods are lost, so only the owner can decide the held pay.", job.number)
             secret = secrets.token_bytes(32).hex()
             self._saved = _PeriodsFile(secret=secret, rounds=job.rounds, last_number=job.payroll.highest_settlement)
@@ -86,7 +113,18 @@ class PeriodStore:
     @property
     def undecided(self) -> dict[int, PayPeriod]:
         """The closed periods whose replays have not ended, by number."""
-        return {number: period for number, period in self._saved.closed.items() if number not in self._outcomes}
+        closed = self._saved.closed.items()
+        return {number: period for number, period in closed if number not in self._outcomes and not period.is_forfeited}
+
+    @property
+    def strike_outs(self) -> Sequence[StrikeOut]:
+        """The struck replicas that await their replays, oldest first. The newest may still lack their record."""
+        return self._saved.strike_outs
+
+    @property
+    def barred(self) -> Sequence[str]:
+        """The struck accounts that a replay has blamed. Without a bar, they could lie again until their slash."""
+        return self._saved.barred
 
     @property
     def findings(self) -> dict[LeaseId, Finding]:
@@ -95,16 +133,22 @@ class PeriodStore:
 
     def list_kept_updates(self) -> list[RecordedUpdate]:
         """Return the updates whose inputs must stay on the disk."""
-        return [period.kept for period in (*self._saved.open.values(), *self._saved.closed.values())]
+        periods = (*self._saved.open.values(), *self._saved.closed.values())
+        kept = [period.kept for period in periods if not period.is_forfeited]
+        return kept + [strike_out.update for strike_out in self.strike_outs]
 
     def list_settlements(self) -> list[Settlement]:
         """Return the settlements of the decided periods, which the chain lacked when it was last read.
 
         Passes come last, so that no transaction makes the job's verdict final before a failure is on the chain.
+        The passes of a struck account wait.
         """
+        struck = {strike_out.account for strike_out in self.strike_outs}
         settlements = []
         for number, outcome in self._outcomes.items():
             period = self._saved.closed[number]
+            if outcome is Outcome.PASSED and period.account in struck:
+                continue
             settlement = Settlement(
                 number=number,
                 worker=period.account,
@@ -147,7 +191,20 @@ class PeriodStore:
         for update in newly_kept:
             keep_inputs(self._session, update.digest, self._checkpoints)
         findings = tuple(finding for finding in self._saved.findings if finding.accused not in dropped)
-        self._save(rounds=job.rounds, open=periods, findings=findings)
+        updates = {update.digest: update for recorded in rounds for update in recorded.updates}
+        strike_outs = tuple(
+            strike_out.model_copy(update={"update": updates.get(strike_out.update.digest, strike_out.update)})
+            for strike_out in self.strike_outs
+        )
+        forfeited = dict(enumerate(_list_forfeited(updates.values(), job.time), start=self._saved.last_number + 1))
+        self._save(
+            rounds=job.rounds,
+            open=periods,
+            findings=findings,
+            strike_outs=strike_outs,
+            last_number=self._saved.last_number + len(forfeited),
+            closed=self._saved.closed | forfeited,
+        )
 
     def forget_settled(self, job: Job) -> None:
         """Delete the closed periods whose settlements are on the chain. Raises RecoverableError.
@@ -167,11 +224,12 @@ class PeriodStore:
 
     def _read_round(self, snapshot: JobSnapshot, record: RoundRecord, number: int) -> RecordedRound:
         job = snapshot.job
-        left_out = self._find_left_out(record)
+        left_out, struck = self._find_left_out(record)
         updates = {}
         for start in range(0, len(record.work), job.terms.stages):
             stages = record.work[start : start + job.terms.stages]
-            step = find_stored_step(self._session, stages[0].newest_update)
+            digest = next((work.newest_update for work in stages if work.newest_update != NO_UPDATE), NO_UPDATE)
+            step = find_stored_step(self._session, digest)
             if step is None:
                 log.warning("Job %d: an update of record %d is lost, so its pay stays held.", job.number, number)
                 continue
@@ -183,23 +241,50 @@ class PeriodStore:
             updates[step.plan.replica] = RecordedUpdate(
                 round=number,
                 replica=step.plan.replica,
-                digest=stages[0].newest_update,
+                digest=digest,
                 steps=stages[0].steps,
                 workers=workers,
                 accounts=tuple(lease.worker for lease in leases),
                 is_merged=step.plan.replica not in left_out,
+                missing=tuple(stage for stage, work in enumerate(stages) if work.newest_update == NO_UPDATE),
             )
-        harmful = tuple(updates[replica] for replica in left_out if replica in updates)
+        harmful = tuple(updates[replica] for replica in left_out if replica in updates and replica not in struck)
         return RecordedRound(record=record, updates=tuple(updates.values()), left_out=harmful)
 
-    def _find_left_out(self, record: RoundRecord) -> Sequence[int]:
-        """Return the replicas that a record's merge has left out. If the feed is lost, all count as merged."""
+    def _find_left_out(self, record: RoundRecord) -> tuple[Sequence[int], Sequence[int]]:
+        """Return `left_out` and `struck` of a record's message. If the feed is lost, all replicas count as merged."""
         for signed in self._session.feed.messages(RoundMessage):
             if signed.signer == self._session.participant.key.address and signed.message.record == record:
-                return signed.message.left_out
-        return ()
+                return signed.message.left_out, signed.message.struck
+        return (), ()
 
     # Close and decide.
+
+    def add_strike_out(self, strike_out: StrikeOut) -> None:
+        """Keep a struck replica until `remove_strike_out`. Call this before its record is published."""
+        keep_inputs(self._session, strike_out.update.digest, self._checkpoints)
+        others = [other for other in self.strike_outs if other.update.digest != strike_out.update.digest]
+        self._save(strike_outs=(*others, strike_out))
+
+    def remove_strike_out(self, update: RecordedUpdate) -> None:
+        """Forget a struck replica whose replay has ended. Any other update is ignored."""
+        others = tuple(other for other in self.strike_outs if other.update != update)
+        if others != self.strike_outs:
+            self._save(strike_outs=others)
+
+    def burn_forfeited(self, flagged: Collection[RecordedUpdate]) -> None:
+        """Burn the steps without an update, once no replay of their replica is left that could blame their account.
+
+        Until then the steps stay held, which keeps the account's stake reserved.
+
+        Args:
+            flagged: The updates that are kept for a replay outside this store.
+        """
+        periods = (*self.open.values(), *self.undecided.values())
+        kept = {*flagged, *(period.kept for period in periods), *(other.update for other in self.strike_outs)}
+        for number, period in self._saved.closed.items():
+            if period.is_forfeited and period.kept not in kept:
+                self._outcomes[number] = Outcome.SPOILED
 
     def close(self, update: RecordedUpdate) -> None:
         """Close all periods that keep an update. Call this before its replay, so that later steps start new periods."""
@@ -225,6 +310,8 @@ class PeriodStore:
         """
         if finding is not None:
             self._save(findings=tuple((self.findings | {finding.accused: finding}).values()))
+        if account not in self.barred and any(strike_out.account == account for strike_out in self.strike_outs):
+            self._save(barred=(*self.barred, account))
         held = self._market.get_position(job.id, account, block=job.block).steps.held
         # A pass that has not reached the chain is withdrawn. The other outcomes release nothing, and so they stand.
         standing = {item.number: item for item in self.list_settlements() if item.outcome is not Outcome.PASSED}
@@ -263,3 +350,20 @@ class PeriodStore:
         saved = self._saved.model_copy(update=changes)
         write_atomically(self._file, saved.to_bytes())
         self._saved = saved
+
+
+def _list_forfeited(updates: Iterable[RecordedUpdate], time: int) -> list[PayPeriod]:
+    """Return a closed period for each stage that has delivered no update."""
+    periods = []
+    for update in updates:
+        for stage in update.missing:
+            period = PayPeriod(
+                account=update.accounts[stage],
+                steps=update.steps,
+                kept=update,
+                opened_at=time,
+                first_merged_round=update.merged_round,
+                is_forfeited=True,
+            )
+            periods.append(period)
+    return periods

@@ -9,6 +9,7 @@ from typing import Final
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.errors import TransactionRejectedError
@@ -39,7 +40,8 @@ def list_audited(chain: ChainClient, job: Job) -> list[Settlement]:
 class Settler:
     """Sends the settlements of one job, in one transaction at a time."""
 
-    def __init__(self, participant: Participant, feed: Feed) -> None:
+    def __init__(self, participant: Participant, feed: Feed, spec: JobSpec) -> None:
+        self._log_level = logging.INFO if spec.round_kind.has_pay_periods else logging.DEBUG
         self._participant = participant
         self._feed = feed
         self._sent_block = 0
@@ -70,7 +72,6 @@ class Settler:
                 self._retry_at = self._participant.clock.now() + RETRY_SECONDS
         self._sent_block = receipt.block
         self._feed.announce_block(receipt.block)
-        level = logging.INFO if job.terms.round_kind.has_pay_periods else logging.DEBUG
         for settlement in settlements:
             work = f"{format_count(settlement.steps, 'step')} of {short_address(settlement.worker)}"
-            log.log(level, "Job %d: settled %s as %s.", job.number, work, settlement.outcome.name.lower())
+            log.log(self._log_level, "Job %d: settled %s as %s.", job.number, work, settlement.outcome.name.lower())

@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.estimates.machines import find_worker_shortage
+from sentinel_market.node.estimates.machines import find_judge_shortage
 from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
@@ -262,7 +262,7 @@ class Judge:
             )
             if turns is None:
                 progress.stopping.set()
-                if not self._awaits_settlement(job, progress.account):
+                if not self._awaits_settlement(job, spec, progress.account):
                     self._send_slash(case, progress)
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
@@ -345,7 +345,7 @@ class Judge:
         self._policy.require_disk(spec, judge_disk_bytes(spec), self._participant.directory)
         machine = self._policy.machine
         if machine is not None and spec.training.has_local_steps:  # The estimate builds a stranger's model.
-            shortage = run_isolated(find_worker_shortage, spec, machine, timeout=START_SECONDS)
+            shortage = run_isolated(find_judge_shortage, spec, machine, timeout=START_SECONDS)
             if shortage:
                 raise ConfigError(shortage)
 
@@ -382,7 +382,7 @@ class Judge:
         participant.coordinator.post_message(case.report.job, sign_message(participant.key, message).envelope)
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
-    def _awaits_settlement(self, job: Job, account: str) -> bool:
+    def _awaits_settlement(self, job: Job, spec: JobSpec, account: str) -> bool:
         """Return whether a slash waits, because it would return the last held pay of an ended swarm.
 
         The job's verdict would then be final before the verifier has settled the failed replay, and so counted the
@@ -390,7 +390,7 @@ class Judge:
         """
         held = job.payroll.steps.held
         is_recent = job.has_ended and job.time < job.ends_at + self._deployment.slashable_period // 2
-        if not job.terms.round_kind.has_pay_periods or not held or not is_recent:
+        if not spec.round_kind.has_pay_periods or not held or not is_recent:
             return False
         return self._participant.chain.market.get_position(job.id, account, block=job.block).steps.held == held
 

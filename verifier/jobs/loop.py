@@ -17,6 +17,7 @@ from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
@@ -184,10 +185,14 @@ class JobVerifier:
         plan = snapshot.plan
         previous, feed_id = self._round, session.feed.id
         is_new_feed = feed_id != self._feed_id
-        if previous is not None and previous.start.plan.parent == plan.parent and not is_new_feed:
+        is_same_round = previous is not None and previous.start.plan.parent == plan.parent
+        if previous is not None and is_same_round and not is_new_feed:
             return previous
 
-        current = SwarmRound(state) if session.spec.is_swarm else SoloRound(state)
+        # After a restart, only the missing message of the newest record shows that the feed was lost in this round.
+        published = (signed.message.record.digest() for signed in session.feed.messages(RoundMessage))
+        has_lost_feed = is_same_round or plan.parent not in published
+        current = SwarmRound(state, has_lost_feed=has_lost_feed) if session.spec.is_swarm else SoloRound(state)
 
         # A coordinator that has lost the feed may have lost checkpoints too. A record from before the loss can still
         # reach the chain, so the second round of a feed is checked as well.
@@ -212,7 +217,8 @@ class JobVerifier:
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         kept_workers = [worker for step in kept_steps.values() for worker in step.plan.members]
         state.context.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
-        state.context.checker.begin_round(len(plan.replicas))
+        state.context.checker.begin_round()
+        state.ema_checks.begin_round(plan)
         state.shards.begin_round()
         state.clocks.begin_round()
         # A worker that misses a swarm's deadlines is asked to leave. Its delays must not add up to a drop before that.

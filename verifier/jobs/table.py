@@ -32,6 +32,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession, find_periods_file, require_job_file
 from sentinel_market.node.snapshot import poll_job
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, State
 from sentinel_market.utils.errors import (
@@ -88,6 +89,7 @@ class _Entry:
 
     Attributes:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
+        spec: The job file, once it has been read.
         idle_record: The record after which the job was last found to have nothing to verify.
         open_periods: The pay periods that were open, and not due, when the job was last unloaded.
         missing_shard: If the job is suspended, the digest of the shard for which it waits.
@@ -98,6 +100,7 @@ class _Entry:
 
     job: Job
     status: tuple[State, str] = ("checking", "")
+    spec: JobSpec | None = None
     inspection: Inspection | None = None
     idle_record: str | None = None
     open_periods: Sequence[PayPeriod] = ()
@@ -118,10 +121,15 @@ class _Entry:
         self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
 
     @property
+    def has_pay_periods(self) -> bool:
+        """Whether held pay needs a replay. The chain does not show that, so it is assumed until the file is read."""
+        return self.spec is None or self.spec.round_kind.has_pay_periods
+
+    @property
     def needs_settling(self) -> bool:
         """Whether it is time to load a swarm for its held pay, even without any worker."""
         job = self.job
-        if not job.terms.round_kind.has_pay_periods or not job.payroll.steps.held or job.time < self.settle_at:
+        if not self.has_pay_periods or not job.payroll.steps.held or job.time < self.settle_at:
             return False
         # Only a record makes a period longer, so the rule for long periods is off here.
         return job.has_ended or bool(list_due(self.open_periods, job, num_audits=0))
@@ -129,7 +137,7 @@ class _Entry:
     @property
     def has_audited_pay(self) -> bool:
         """Whether the job is a single replica with held pay, whose release needs no model."""
-        return not self.job.terms.round_kind.has_pay_periods and self.job.payroll.steps.held > 0
+        return not self.has_pay_periods and self.job.payroll.steps.held > 0
 
     @property
     def needs_model(self) -> bool:
@@ -217,9 +225,11 @@ class JobTable:
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
     def _can_settle(self, job: Job) -> bool:
-        """Return whether a job has held pay that needs no replay, or whose pay periods are on this machine."""
+        """Return whether a job has held pay that may need no replay, or whose pay periods are on this machine."""
+        entry = self._entries.get(job.id)
+        may_be_audited = not entry.has_pay_periods if entry and entry.spec else job.terms.replicas == 1
         has_periods = find_periods_file(self._participant, job.id).exists()
-        return job.payroll.steps.held > 0 and (has_periods or not job.terms.round_kind.has_pay_periods)
+        return job.payroll.steps.held > 0 and (has_periods or may_be_audited)
 
     def _needs_verifier(self, job: Job) -> bool:
         """Return whether a job takes records, or has held pay that this verifier may be able to settle."""
@@ -257,7 +267,7 @@ class JobTable:
 
     def _inspect(self, entry: _Entry, backlog_seconds: float, participant: Participant) -> None:
         job, chain = entry.job, participant.chain
-        spec = require_job_file(participant, job)
+        spec = entry.spec = require_job_file(participant, job)
         pool = None if job.is_accepted else chain.pools.find_pool(job)
         # A successor cannot raise its pool's prices, so they are judged by the job file for which they were set.
         proposed = spec if pool is None else require_proposed_run(participant, pool, spec)
@@ -462,8 +472,8 @@ def _to_candidate(entry: _Entry, inspection: Inspection) -> Candidate:
 def _find_transaction(entry: _Entry) -> Callable[[Participant], None] | None:
     """Return the task that sends a job's due transaction without its model, or None. A refused job still pays."""
     job = entry.job
-    if entry.has_audited_pay:
-        return partial(_release_audited_pay, job)
+    if entry.spec is not None and entry.has_audited_pay:
+        return partial(_release_audited_pay, job, entry.spec)
     if entry.inspection is None or entry.status[0] == "refused" or job.has_ended:
         return None
     if not job.is_accepted or (job.is_closed and not entry.needs_model):
@@ -471,6 +481,6 @@ def _find_transaction(entry: _Entry) -> Callable[[Participant], None] | None:
     return None
 
 
-def _release_audited_pay(job: Job, participant: Participant) -> None:
-    settler = Settler(participant, Feed(participant.coordinator, job.id))
+def _release_audited_pay(job: Job, spec: JobSpec, participant: Participant) -> None:
+    settler = Settler(participant, Feed(participant.coordinator, job.id), spec)
     settler.send(job, list_audited(participant.chain, job))

@@ -137,8 +137,16 @@ def decide_round_end(
     else:
         workers = set(summary.eligible) - drops.keys()
         cursors = advance_cursors(plan, summary.results)
+        # A pipeline's baselines in the EMA check belong to its workers, so they stay together.
+        pipelines = [result.plan.members for result in summary.results] if spec.training.has_local_steps else []
         roster = build_roster(
-            spec, workers, cursors=cursors, compute_ms=summary.compute_ms, paces=summary.paces, late=summary.late
+            spec,
+            workers,
+            cursors=cursors,
+            compute_ms=summary.compute_ms,
+            paces=summary.paces,
+            late=summary.late,
+            pipelines=pipelines if spec.parallelism.stages > 1 else (),
         )
 
     if steps == remaining or summary.failure is not None:

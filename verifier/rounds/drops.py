@@ -9,12 +9,15 @@ was asked to leave, or for being overdue. A silent worker is dropped in four sta
    stage (`check_overdue_step`).
 4. `find_drops` names the worker for the next record, with which the contract frees the slot. A worker that has no pay
    yet also loses its deposit.
+
+In a pipeline with counted local steps, the tracker names the drops, once the other stages have delivered their updates.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
+from typing import TypeGuard
 
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import Job, Lease, LeaseId
@@ -22,6 +25,7 @@ from sentinel_market.protocol.messages import Reason
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
 from verifier.rounds.state import VerifierState
 from verifier.rounds.timeouts import Deadline
+from verifier.steps.local_steps import LocalStepsTracker
 from verifier.steps.tracker import ReplicaTracker, StepStatus
 
 
@@ -58,6 +62,7 @@ class DropCheck:
         """Return the workers to drop, each with the reason."""
         snapshot = self._state.snapshot
         drops = self._find_unwanted_drops()
+        caught = self.find_caught()
 
         # A swarm's newcomer must post its qualifying step in time.
         for wait in self._list_newcomer_waits():
@@ -65,7 +70,11 @@ class DropCheck:
                 drops[wait.worker] = Reason(cause=wait.deadline.cause)
 
         for tracker in self._trackers:
-            awaited = self.find_wait(tracker)
+            awaited = None if _owes_updates(tracker) else self.find_wait(tracker)
+            if caught.keys().isdisjoint(
+                tracker.members
+            ):  # Otherwise no step is recorded, and a drop may cost a deposit.
+                drops |= tracker.drops
             if tracker.fault is not None:
                 drops[tracker.members[tracker.fault.stage]] = tracker.fault.to_drop()
             elif awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
@@ -73,7 +82,7 @@ class DropCheck:
 
         for worker in self._state.newcomers.list_refused(snapshot):
             drops[worker] = Reason(cause=Cause.QUALIFYING_STEP)
-        return drops | self.find_caught()
+        return drops | caught
 
     def find_caught(self) -> dict[LeaseId, Reason]:
         """Return the workers whose update in an earlier record has failed its replay, or that the court has slashed."""
@@ -99,8 +108,12 @@ class DropCheck:
         droppable = find_droppable(members, job, self._clocks.witnessed)
         if not is_staffed:  # A worker that was asked to leave owes no further step.
             droppable -= self._state.snapshot.laggards
+        if isinstance(tracker, LocalStepsTracker) and tracker.has_lost_steps:
+            droppable.clear()
         deadline = self._find_deadline(worker, tracker.progress_marker, has_left=job.is_closed or not is_staffed)
         wait = Wait(worker=worker, message=tracker.progress_marker, deadline=deadline, can_blame=worker in droppable)
+        if _owes_updates(tracker):  # Whoever has left, the other stages get their time to deliver.
+            return wait
         if wait.is_overdue and not wait.can_blame:
             return None
         if is_staffed:
@@ -121,6 +134,9 @@ class DropCheck:
     def check_storage(self) -> None:
         """Forgive the workers' delays if the coordinator lacks a blob that the workers need, or refuses uploads."""
         state, snapshot = self._state, self._state.snapshot
+        for tracker in self._trackers:
+            if isinstance(tracker, LocalStepsTracker) and tracker.is_relay_full:
+                self._clocks.excuse(tracker.members)
         waits = [wait for wait in self.list_waits() if wait.can_blame]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
         # An awaited worker reports an obstacle by giving a reason in its status.
@@ -141,6 +157,8 @@ class DropCheck:
             FAILED if the step fails here too, REFUSED if an input is false, and otherwise INCOMPLETE.
         """
         wait = self.find_wait(tracker)
+        if _owes_updates(tracker):
+            return self._check_stalled_pipeline(tracker, wait)
         if wait is None or not wait.is_overdue or tracker.has_tried_awaited_step:
             return StepStatus.INCOMPLETE
         if not self._may_be_job_fault(tracker, wait):
@@ -149,6 +167,21 @@ class DropCheck:
         if any(other and not other.is_overdue for other in map(self.find_wait, self._trackers)):
             return StepStatus.INCOMPLETE
         return tracker.try_awaited_step()
+
+    def _check_stalled_pipeline(self, tracker: LocalStepsTracker, wait: Wait | None) -> StepStatus:
+        """Give up an overdue stage of a pipeline with counted steps. The record waits for the other stages' updates."""
+        if wait is None:
+            return StepStatus.INCOMPLETE
+        session = self._context.session
+        allowed = session.spec.rounds.step_seconds + session.participant.chain.network.contact_seconds
+        is_stalled = (
+            tracker.is_stepping
+            and not tracker.is_relay_full
+            and self._clocks.waited(wait.worker, wait.message) > allowed
+        )
+        if wait.is_overdue or is_stalled:
+            tracker.give_up_awaited(Reason(cause=wait.deadline.cause if wait.is_overdue else Cause.TOO_SLOW))
+        return StepStatus.INCOMPLETE
 
     def _find_unwanted_drops(self) -> dict[LeaseId, Reason]:
         """Return the drops of workers that were asked to leave. An unpaid worker gets time, to keep its deposit."""
@@ -189,6 +222,11 @@ class DropCheck:
     def _find_deadline(self, worker: LeaseId, message: Hashable, *, has_left: bool) -> Deadline:
         lease = self._state.snapshot.leases[worker]
         return self._clocks.deadline(lease, message, self._context.presence.statuses, has_left=has_left)
+
+
+def _owes_updates(tracker: ReplicaTracker) -> TypeGuard[LocalStepsTracker]:
+    """Return whether a replica is a pipeline with counted steps, whose round goes on although a stage drops out."""
+    return isinstance(tracker, LocalStepsTracker) and tracker.has_counted_steps
 
 
 def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:

@@ -20,11 +20,10 @@ from torch import Tensor
 
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import MAX_FINDINGS, Reason, RoundMessage
+from sentinel_market.protocol.messages import MAX_FINDINGS, EmaHistory, Reason, RoundMessage
 from sentinel_market.protocol.rounds import ReplicaPlan, build_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ProcessFailedError
-from sentinel_market.verification.ema_log import summarize_round
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
 from verifier.rounds.decision import RoundEnd, RoundSummary
 from verifier.rounds.drops import DropCheck
@@ -141,8 +140,8 @@ class Round(ABC, Generic[TrackerT]):
             return False
 
         status = tracker.check_next_step(self._always_audited)
-        if status is StepStatus.INCOMPLETE and is_past_deadline:  # A malformed message may be what holds the worker up.
-            status = tracker.decode_incomplete_step()
+        if status is StepStatus.INCOMPLETE and is_past_deadline:
+            status = tracker.check_late_step()
         if status is StepStatus.INCOMPLETE:
             status = self.drops.check_overdue_step(tracker)
 
@@ -157,8 +156,6 @@ class Round(ABC, Generic[TrackerT]):
 
     def _lacks_audits(self, tracker: TrackerT) -> bool:
         """Return whether a step was accepted without an audit that has become necessary since."""
-        if self._session.spec.audits_only_after_records:
-            return False
         return any(worker in self._always_audited for worker, _ in tracker.unaudited)
 
     def _accuse(self, tracker: TrackerT) -> None:
@@ -192,7 +189,7 @@ class Round(ABC, Generic[TrackerT]):
             compute_ms |= tracker.compute_ms
             if self.drops.find_wait(tracker) is not None:
                 expected.update(result.plan.members)
-            elif tracker.is_open or tracker.reports_nan:
+            elif tracker.is_open or tracker.reports_nan or tracker.is_abandoned:
                 expected.difference_update(result.plan.members)
         # Once the wait for a shard is over, the finished steps are paid at once.
         seconds = math.inf if self._state.shards.missing else self._clock.now() - self._began_at
@@ -233,14 +230,20 @@ class Round(ABC, Generic[TrackerT]):
         return [tracker for tracker, result in pairs if result.steps]
 
     def _publish(
-        self, end: RoundEnd, manifest: bytes, *, flagged: tuple[int, ...] = (), left_out: tuple[int, ...] = ()
+        self,
+        end: RoundEnd,
+        manifest: bytes,
+        *,
+        ema: tuple[EmaHistory, ...] = (),
+        flagged: tuple[int, ...] = (),
+        left_out: tuple[int, ...] = (),
+        struck: tuple[int, ...] = (),
     ) -> None:
         """Set `record`, and publish the round's message with the record's checkpoint.
 
         Args:
             manifest: The manifest of the checkpoint after the paid steps.
-            flagged: The paid replicas of a swarm that the EMA check has flagged.
-            left_out: See `RoundMessage.left_out`.
+            ema, flagged, left_out, struck: As in `RoundMessage`.
         """
         session = self._session
         checkpoints = self._state.checkpoints
@@ -263,10 +266,11 @@ class Round(ABC, Generic[TrackerT]):
             record=record,
             flagged=flagged,
             left_out=left_out,
+            struck=struck,
             drops=tuple(end.dropped[worker] for worker in record.dropped),
             findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,
-            ema=summarize_round(tracker.ema_log for tracker in paid),
+            ema=ema,
         )
 
         # Only the last checkpoint's tensors go with the message, because the others can be rebuilt from the updates.

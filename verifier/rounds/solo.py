@@ -26,7 +26,7 @@ from verifier.rounds.state import VerifierState
 from verifier.steps.checker import StageFault
 from verifier.steps.collector import SignedStep, SignedStepClaim
 from verifier.steps.context import JobContext
-from verifier.steps.tracker import ReplicaTracker, StepStatus
+from verifier.steps.tracker import GradientTracker, StepStatus
 
 
 class SoloRound(Round["SoloTracker"]):
@@ -37,7 +37,7 @@ class SoloRound(Round["SoloTracker"]):
         super().__init__(state, [stage.weights for stage in self._checkpoint])
 
     def advance(self) -> bool:
-        # 1. Run the EMA check on the next step. Audit the step if it is flagged or drawn, and apply its gradient.
+        # 1. Check the next step. Audit the step if it breaks a rule or is drawn, and apply its gradient.
         if self._check_steps():
             return True
 
@@ -54,7 +54,8 @@ class SoloRound(Round["SoloTracker"]):
         # 4. Save the state after the paid steps, and publish the round's message. The loop then sends the record.
         checkpoints = self._state.checkpoints
         paid = self._list_paid(end)
-        self._publish(end, checkpoints.save(paid[0].states) if paid else checkpoints.newest)
+        manifest = checkpoints.save(paid[0].states) if paid else checkpoints.newest
+        self._publish(end, manifest)
         return False
 
     @staticmethod
@@ -89,7 +90,7 @@ class SoloRound(Round["SoloTracker"]):
         return SoloTracker(self._context, self.start, replica, start=self._checkpoint)
 
 
-class SoloTracker(ReplicaTracker):
+class SoloTracker(GradientTracker):
     """A job's only replica.
 
     Attributes:

@@ -15,6 +15,7 @@ from verifier.rounds.obstacles import StorageCheck
 from verifier.rounds.shards import ShardCheck
 from verifier.rounds.timeouts import WorkerClocks
 from verifier.steps.context import JobContext
+from verifier.steps.ema import EmaChecks
 from verifier.steps.qualifying import Newcomers
 
 
@@ -38,7 +39,14 @@ class VerifierState:
         self.newcomers = Newcomers(
             session, context.process, context.corpus, context.qualifying_steps, device=context.checker.device
         )
-        self.auditor = Auditor(context, self.checkpoints, reporter=self.reporter, weights_check=self.weights_check)
+        self.ema_checks = EmaChecks(context)
+        self.auditor = Auditor(
+            context,
+            self.checkpoints,
+            reporter=self.reporter,
+            weights_check=self.weights_check,
+            ema_checks=self.ema_checks,
+        )
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant

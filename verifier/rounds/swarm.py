@@ -8,7 +8,7 @@ holds the pay, and the audits that release it run in `verifier.audits.auditor`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache, cached_property, partial
@@ -17,7 +17,7 @@ from typing import Final
 from torch import Tensor
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch
+from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.engine.steps.merge import Contribution, merge_round
 from sentinel_market.engine.steps.payloads import encode_merged
 from sentinel_market.engine.steps.step import compute_pipeline_updates
@@ -27,8 +27,9 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
-from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
+from sentinel_market.protocol.rounds import ReplicaPlan, measure_paces
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.verification.claims import digest_weights
 from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_end
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
@@ -36,7 +37,9 @@ from verifier.steps.checker import StageFault
 from verifier.steps.collector import SignedStep
 from verifier.steps.context import JobContext
 from verifier.steps.inbox import Inbox
-from verifier.steps.tracker import ReplicaTracker, StepStatus
+from verifier.steps.local_steps import LocalStepsTracker
+from verifier.steps.pipeline import RoundStart
+from verifier.steps.tracker import GradientTracker, StepStatus
 
 _OPENING_RECORDS: Final = 2
 """The acceptance and the first roster have no work, and the start fee pays for them."""
@@ -58,18 +61,19 @@ def is_past_deadline(*, num_delivered: int, num_replicas: int, seconds: float, s
     return seconds >= 2 * stated_seconds
 
 
-class SwarmRound(Round["SwarmTracker"]):
+class SwarmRound(Round["SwarmTracker | LocalStepsTracker"]):
     """One round of a swarm. The optimizer's state stays on the disk, and with local steps the weights do too."""
 
-    def __init__(self, state: VerifierState) -> None:
+    def __init__(self, state: VerifierState, *, has_lost_feed: bool = False) -> None:
+        self._has_lost_feed = has_lost_feed
         self._weights_digests: dict[int, str] = {}
         super().__init__(state, [stage.extract_weights() for stage in state.checkpoints.load(state.snapshot)])
         self._is_past_deadline = False  # The deadline has passed, and all messages before it are checked.
         self._has_diverged = False  # The merge, or a trial step from the job's weights, has given NaN or Inf.
 
     def advance(self) -> bool:
-        # 1. Check the newcomers' qualifying steps, and run the EMA check on each update. With local steps, a flagged
-        #    update is audited after the record. Otherwise it is audited now.
+        # 1. Check the newcomers' qualifying steps, the local steps of each pipeline, and the updates. Whatever the
+        #    EMA check flags is audited after the record.
         if self._check_steps():
             return True
 
@@ -86,15 +90,27 @@ class SwarmRound(Round["SwarmTracker"]):
         # 4. Merge the paid updates, and take the optimizer step.
         paid = self._list_paid(end)
         try:
-            manifest, left_out = self._merge(paid) if paid else (self._state.checkpoints.newest, ())
+            manifest, harmful = self._merge(paid) if paid else (self._state.checkpoints.newest, ())
         except NonFiniteError:
             self._has_diverged = True
             return True
 
         # 5. Publish the round's message with the merged update. The loop then sends the record.
-        flagged = tuple(tracker.replica for tracker in paid if tracker.replica in self._context.checker.flagged)
-        self._publish(end, manifest, flagged=flagged, left_out=left_out)
+        self._keep_flags()
+        struck = tuple(tracker.replica for tracker in paid if tracker.suspicion)
+        left_out = (*harmful, *struck)
+        flagged = tuple(tracker.replica for tracker in paid if tracker.is_flagged)
+        ema = self._state.ema_checks.summarize([tracker.members for tracker in paid])
+        self._publish(end, manifest, ema=ema, flagged=flagged, left_out=left_out, struck=struck)
+        self._state.ema_checks.merged = [tracker.members for tracker in paid if tracker.replica not in left_out]
         return False
+
+    def _keep_flags(self) -> None:
+        """Save the replicas that are struck, also those that the record does not pay. Each will be replayed."""
+        for tracker in self.trackers:
+            if isinstance(tracker, LocalStepsTracker) and tracker.suspicion is not None:
+                self._state.auditor.add_strike_out(tracker.store(), tracker.suspicion)
+                tracker.free_tensors()
 
     @staticmethod
     def is_due(spec: JobSpec, summary: RoundSummary, outlook: Outlook) -> bool:
@@ -140,12 +156,12 @@ class SwarmRound(Round["SwarmTracker"]):
         try:
             for tracker in self.trackers:
                 if tracker.is_open:
-                    tracker.inbox.start_download(downloader)
+                    tracker.start_download(downloader)
             for index, tracker in enumerate(self.trackers):
                 try:
                     has_changed = self._check_replica(index, is_past_deadline=is_past_deadline)
                 finally:
-                    tracker.free_tensors()  # Only one replica's tensors are in memory at a time.
+                    tracker.free_tensors()  # Only one replica's tensors or rows are in memory at a time.
                 if has_changed:  # Checking all replicas can take minutes, in which the device should not idle.
                     self._state.auditor.advance(self._state.snapshot)
                     has_progressed = True
@@ -216,14 +232,15 @@ class SwarmRound(Round["SwarmTracker"]):
         Returns:
             Whether local steps were computed.
         """
-        reports = [tracker for tracker in self.trackers if tracker.reports_nan]
+        local = [tracker for tracker in self.trackers if isinstance(tracker, LocalStepsTracker)]
+        reports = [tracker for tracker in local if tracker.reports_nan]
         # Only the first report is tested, and only while no update has arrived. An update shows that the job works.
         if self._accepted or not reports or any(map(self.drops.find_wait, self.trackers)):
             return False
         first = reports[0]
         if first.fault or first.failure:
             return False
-        if first.check_reported_failure(stage=0) is StepStatus.REFUSED:
+        if first.check_reported_failure() is StepStatus.REFUSED:
             self._accuse(first)
         return True
 
@@ -255,8 +272,8 @@ class SwarmRound(Round["SwarmTracker"]):
             stated_seconds=self._session.spec.rounds.seconds,
         )
 
-    def _merge(self, paid: Sequence[SwarmTracker]) -> tuple[bytes, tuple[int, ...]]:
-        """Merge these replicas' updates and take the optimizer step.
+    def _merge(self, paid: Sequence[AnyTracker]) -> tuple[bytes, tuple[int, ...]]:
+        """Merge the updates of these replicas, except for the struck ones, and take the optimizer step.
 
         Returns:
             The manifest of the saved result, and the replicas that the loss check has left out, the worst first.
@@ -278,25 +295,27 @@ class SwarmRound(Round["SwarmTracker"]):
         weight_digests = []
         update_digests = []
         left_out = []
-        # The loss check needs the whole model, but on a network, a job with local steps has only one stage.
-        for model in self._context.stages:
+        merged = [tracker for tracker in paid if tracker.suspicion is None]
+        # The loss check needs the whole model. Without it, only one stage is in memory at a time.
+        all_stages = self._context.stages
+        for stages in [all_stages] if config.has_local_steps else [[model] for model in all_stages]:
             with device:
                 merge = merge_round(
-                    [model],
-                    [checkpoints.load_stage(snapshot, model)],
-                    [[tracker.contributions[model.stage] for tracker in paid]],
+                    stages,
+                    [checkpoints.load_stage(snapshot, model) for model in stages],
+                    [[tracker.contributions[model.stage] for tracker in merged] for model in stages],
                     config=config,
                     steps=steps,
                     # Without a process, the loss is not checked. The record then ends the job, and must still pay.
                     common_rows=self._context.corpus.train if self.can_compute else None,
                     start_rows=start_rows,
                 )
-            state_digests.append(checkpoints.write_blob(*merge.states[0].to_parts()))
-            weight_digests.append(merge.states[0].digest_weights())
-            blob = encode_merged(merge.updates[0], clears_momentum=merge.clears_momentum)
-            update_digests.append(checkpoints.write_blob(blob))
-            left_out += [paid[index].replica for index in merge.left_out]
-            del merge, blob  # Only one stage is in memory at a time.
+            state_digests += [checkpoints.write_blob(*state.to_parts()) for state in merge.states]
+            weight_digests += [state.digest_weights() for state in merge.states]
+            encode = partial(encode_merged, clears_momentum=merge.clears_momentum)
+            update_digests += [checkpoints.write_blob(encode(update)) for update in merge.updates]
+            left_out += [merged[index].replica for index in merge.left_out]
+            del merge
         manifest = checkpoints.write_manifest(state_digests, weight_digests, update_digests)
         # No worker trains from the final weights, so only a trial step can show divergence before the job completes.
         if steps.stop == self._session.spec.training.steps and self.can_compute:
@@ -304,14 +323,27 @@ class SwarmRound(Round["SwarmTracker"]):
         return manifest, tuple(left_out)
 
     @property
-    def _accepted(self) -> list[SwarmTracker]:
+    def _accepted(self) -> list[AnyTracker]:
         return [tracker for tracker in self.trackers if tracker.result().steps]
 
     def _find_spec(self, replica: ReplicaPlan) -> JobSpec:
         """Return the job in the class of a replica's workers. A mixed job has a single stage."""
         return self._session.spec.in_class(self._state.newcomers.find_class(self.start.leases[replica.members[0]]))
 
-    def _make_tracker(self, replica: ReplicaPlan) -> SwarmTracker:
+    @cached_property
+    def _round_start(self) -> RoundStart:
+        return RoundStart(
+            snapshot=self.start,
+            weights=self.weights,
+            weights_digests=[digest_weights(weights) for weights in self.weights],
+            recorded_at=self._recorded_at,
+            has_lost_feed=self._has_lost_feed,
+        )
+
+    def _make_tracker(self, replica: ReplicaPlan) -> AnyTracker:
+        if self._session.spec.training.has_local_steps:
+            spec, ema_checks = self._find_spec(replica), self._state.ema_checks
+            return LocalStepsTracker(self._context, self._round_start, replica, spec=spec, ema_checks=ema_checks)
         return SwarmTracker(
             self._context,
             self.start,
@@ -322,13 +354,16 @@ class SwarmRound(Round["SwarmTracker"]):
         )
 
 
-class SwarmTracker(ReplicaTracker):
-    """A replica of a swarm. It has no state of its own, and no last audit.
+class SwarmTracker(GradientTracker):
+    """A replica of a synchronous swarm. It has no state of its own, no EMA check, and no last audit.
 
     Attributes:
         inbox: The replica's messages.
         contributions: For each stage, the accepted update as an input of the merge.
     """
+
+    suspicion = None
+    is_flagged = False
 
     def __init__(
         self,
@@ -346,37 +381,24 @@ class SwarmTracker(ReplicaTracker):
             context, snapshot, plan, spec=spec, weights=weights, inbox=self.inbox, weights_digests=weights_digests
         )
 
-    def result(self) -> ReplicaResult:
-        """Limit the plan's steps to those of the replica's class, so that the round does not wait for any more."""
-        result = super().result()
-        most_steps = min(result.plan.steps, self.spec.training.local_steps)
-        return replace(result, plan=replace(result.plan, steps=most_steps))
-
-    def run_trial_step(self, weights: Sequence[Tensor]) -> None:
-        """Compute the replica's first step of this round from these weights, in the main class.
-
-        Raises:
-            NonFiniteError: The step gives NaN or Inf.
-        """
-        context, plan = self._context, self.replica_plan
-        spec = context.session.spec
-        batch = train_batch(spec, context.corpus, plan.replica, plan.cursor, steps=1, position=plan.position)
-        config = training_config(spec)
-        with context.checker.device:
-            compute_pipeline_updates(context.stages, weights, batch, config=config)
+    def start_download(self, downloader: Executor) -> None:
+        """Queue the download of the blobs that have arrived. Call this before each `check_next_step`."""
+        self.inbox.start_download(downloader)
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
         spec = self._context.session.spec
         corpus = self._context.corpus
         self.inbox.store(step, list_shards(spec, corpus, self.batches))
-        read_row = partial(read_replica_row, spec, corpus, self.replica, self.cursor)
         for update in step.updates:
             contribution = Contribution.for_batch(update.claim.batch, update.claim.update.gradient, self._config)
-            # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
+            # The merge reads the update from the disk, so that memory does not grow with the replicas.
             # The update is memory-mapped and validated once.
             load = cache(partial(self.inbox.read_update, update.stage))
-            self.contributions.append(replace(contribution, load=load, read_row=read_row))
+            self.contributions.append(replace(contribution, load=load))
         return None
 
     def _run_step(self) -> None:
         compute_pipeline_updates(self._stages, self._weights, self._step.batch, config=self._config)
+
+
+AnyTracker = SwarmTracker | LocalStepsTracker

@@ -6,7 +6,7 @@ which worker to blame. `verifier.steps.tracker` makes a `StepCollector` for each
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -24,6 +24,7 @@ from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
+    LocalStepMessage,
     M,
     Signed,
     TensorMessage,
@@ -34,6 +35,7 @@ from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, digest_weights
+from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.rules import require_signed_claim
 
 SECOND_COPY: Final = "its key has signed two versions of one step, so a second copy of the key is running"
@@ -52,6 +54,20 @@ class SignedStepClaim:
     def class_id(self) -> str:
         """The id of the compute class in which the claim is replayed."""
         return self.signed.message.claim.compute_class
+
+    def encode_evidence(self) -> Blob:
+        """Return the tensors with which a judge replays the claim."""
+        return encode_evidence(self.claim)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SignedOutput:
+    """A stage's signed message about a local step, or its update. The fields are those of `SignedStepClaim`."""
+
+    stage: int
+    signed: Signed[LocalStepMessage | UpdateMessage]
+    class_id: str
+    encode_evidence: Callable[[], Blob]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -241,8 +257,8 @@ class StepCollector:
             if self._session.feed.has_signed_twice(source.members[stage]):
                 raise MalformedError(SECOND_COPY)
             raise MalformedError("the update does not follow the previous one")
-        if not 1 <= message.steps <= self.batch.num_steps:
-            raise MalformedError(f"the update states {message.steps} steps, and may have 1 to {self.batch.num_steps}")
+        if message.steps != 1:
+            raise MalformedError(f"the update states {message.steps} steps, but the job has no local steps")
         blob = source.fetch(message.blob, max_update_bytes(model, self._config))
         if blob is None:
             return False
@@ -251,15 +267,10 @@ class StepCollector:
         # The blob has only the losses and the gradient. The other outputs came in the messages between the stages.
         pairs = zip(self._outputs[stage], update.outputs, strict=True)
         outputs = tuple(replace(sent, losses=published.losses) for sent, published in pairs)
-        batch = replace(self.batch.take_steps(message.steps), microbatches=tuple(self._inputs[stage]))
+        batch = replace(self.batch, microbatches=tuple(self._inputs[stage]))
         claim = StepClaim(self._weights[stage], batch, replace(update, outputs=outputs))
         self._require_signed(stage, claim, message.claim)
-        loss = claim.update.loss
-        if message.loss != (None if loss is None else to_micronats(loss)):
-            raise MalformedError("the stated loss does not follow from the update")
-        # No proof is owed for an update without a key, so every update is checked for a missing key.
-        if message.audit_key is None and update.gradient is not None and not update.gradient.is_zero():
-            raise MalformedError("the update has a gradient, but states no audit key")
+        require_stated_values(message, claim.update)
 
         self._updates[stage] = SignedStepClaim(stage, claim, signed)
         self.compute_ms[stage] = message.compute_ms
@@ -276,6 +287,16 @@ class StepCollector:
             class_id=self._class_id,
             weights_digest=self._weights_digests[stage],
         )
+
+
+def require_stated_values(message: UpdateMessage, update: Update) -> None:
+    """Raise MalformedError unless the loss and the audit key in a message fit its update."""
+    loss = update.loss
+    if message.loss != (None if loss is None else to_micronats(loss)):
+        raise MalformedError("the stated loss does not follow from the update")
+    # No proof is owed for an update without a key, so every update is checked for a missing key.
+    if message.audit_key is None and update.gradient is not None and not update.gradient.is_zero():
+        raise MalformedError("the update has a gradient, but states no audit key")
 
 
 def list_messages(num_stages: int, num_microbatches: int) -> list[ExpectedMessage]:

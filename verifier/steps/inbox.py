@@ -39,12 +39,16 @@ class StoredStep(JsonModel):
     Attributes:
         checkpoint: The digest of the checkpoint from which the step began.
         blobs: The digests of the step's blobs and data shards, which are in the spool.
+        messages: Without local steps, the messages that name those blobs.
+        updates, steps: With local steps, the messages of `SignedReplica`. Their replay needs no blob but the shards.
     """
 
     plan: ReplicaPlan
     checkpoint: str | None
-    messages: list[tuple[ExpectedMessage, Envelope]]
     blobs: list[str]
+    messages: list[tuple[ExpectedMessage, Envelope]] = []  # noqa: RUF012 (pydantic copies a default)
+    updates: dict[int, Envelope] = {}  # noqa: RUF012
+    steps: dict[int, list[Envelope]] = {}  # noqa: RUF012
 
     @property
     def weights_file(self) -> str:
@@ -52,15 +56,22 @@ class StoredStep(JsonModel):
         return f"{self.checkpoint}.weights"
 
 
+def store_step(session: JobSession, update: str, step: StoredStep) -> None:
+    """Write a step into the spool, under the digest of its `RecordedUpdate`."""
+    spool = find_spool(session)
+    spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+    (spool / f"{update}.json").write_bytes(step.to_bytes())
+
+
 def find_stored_step(session: JobSession, update: str) -> StoredStep | None:
-    """Return the step that `Inbox.store` has kept under its first stage's digest, or None if the spool lacks it."""
+    """Return the step that `store_step` has kept under this digest, or None if the spool lacks it."""
     with suppress(FileNotFoundError, MalformedError):
         return StoredStep.from_bytes((find_spool(session) / f"{update}.json").read_bytes())
     return None
 
 
 def sync_stored_step(session: JobSession, update: str, step: StoredStep) -> None:
-    """Flush a stored step to the disk. Most steps are deleted after their round, so `Inbox.store` does not."""
+    """Flush a stored step to the disk. Most steps are deleted after their round, so `store_step` does not."""
     spool = find_spool(session)
     for name in (f"{update}.json", *step.blobs):
         with suppress(FileNotFoundError), (spool / name).open("rb") as file:
@@ -160,7 +171,7 @@ class Inbox(StepSource):
             messages=[(expected, signed.envelope) for expected, signed in self._arrived.items()],
             blobs=[signed.message.blob for signed in self._arrived.values()] + shards,
         )
-        (find_spool(self._session) / f"{step.updates[0].signed.digest}.json").write_bytes(stored.to_bytes())
+        store_step(self._session, step.updates[0].signed.digest, stored)
 
     def _take(self, expected: ExpectedMessage, signed: SignedPart) -> None:
         max_bytes = max_update_bytes if expected.kind == "update" else max_output_bytes

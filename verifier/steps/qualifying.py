@@ -44,15 +44,15 @@ from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
-from verifier.steps.collector import SignedStepClaim
+from verifier.steps.collector import SignedOutput, SignedStepClaim
 from verifier.steps.device import DeviceLock
 
 log = logging.getLogger(__name__)
 
 
-def pack_step(step: SignedStepClaim) -> tuple[StepEvidence, Blob]:
+def pack_step(step: SignedStepClaim | SignedOutput) -> tuple[StepEvidence, Blob]:
     """Return the evidence of a step, and the blob with its tensors."""
-    tensors = encode_evidence(step.claim)
+    tensors = step.encode_evidence()
     return StepEvidence(message=step.signed.envelope, tensors=digest_blob(tensors)), tensors
 
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import re
 import time
-from collections.abc import AsyncIterator
-from typing import Annotated, BinaryIO, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Annotated, Final, TypeVar
 
 from fastapi import Depends, HTTPException, Request, Response
 from pydantic import BaseModel, ValidationError
@@ -21,6 +22,7 @@ from starlette.types import Receive, Scope, Send
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.network.transport.api import MIN_BYTES_PER_SECOND
+from sentinel_market.protocol.relay import TensorKey
 
 Model = TypeVar("Model", bound=BaseModel)
 
@@ -110,7 +112,6 @@ class BlobResponse(Response):
         self._holder = holder
         self._digest = digest
         self._start = start
-        self._size = stop - start
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send the response."""
@@ -119,24 +120,56 @@ class BlobResponse(Response):
             if file is None:
                 raise HTTPException(404, f"the job has no blob {self._digest}")
             with contextlib.closing(file), contextlib.suppress(TimeoutError):
-                await self._send_file(file, receive, send)
+                read = functools.partial(self._coordinator.blobs.run_in_thread, file.read)
+                await _send_body(self, read, receive, send, idle_seconds=self._coordinator.settings.idle_seconds)
 
-    async def _send_file(self, file: BinaryIO, receive: Receive, send: Send) -> None:
-        deadline = _TransferDeadline(self._coordinator.settings.idle_seconds)
-        disconnected = asyncio.create_task(_wait_for_disconnect(receive))
-        try:
-            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
-            remaining_bytes = self._size
-            has_more = True
-            while has_more and not disconnected.done():
-                chunk = await self._coordinator.blobs.run_in_thread(file.read, min(_READ_BYTES, remaining_bytes))
-                remaining_bytes -= len(chunk)
-                has_more = bool(chunk) and remaining_bytes > 0
-                async with deadline.timeout():
-                    await send({"type": "http.response.body", "body": chunk, "more_body": has_more})
-                deadline.extend(len(chunk))
-        finally:
-            disconnected.cancel()
+
+class _TensorExpiredError(Exception):
+    """A tensor has left the relay during its download."""
+
+
+class TensorResponse(Response):
+    """Streams a tensor of the relay. Each chunk is read from the store, so a slow client keeps no expired tensor."""
+
+    def __init__(self, coordinator: Coordinator, access: JobAccess, key: TensorKey, *, size: int) -> None:
+        super().__init__(media_type="application/octet-stream", headers={"Content-Length": str(size)})
+        self._coordinator = coordinator
+        self._access = access
+        self._key = key
+        self._position = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+        """Send the response. uvicorn closes the connection of an unfinished response."""
+        with self._coordinator.jobs.count_request(self._access), contextlib.suppress(TimeoutError, _TensorExpiredError):
+            await _send_body(self, self._read, receive, send, idle_seconds=self._coordinator.settings.idle_seconds)
+
+    async def _read(self, size: int) -> bytes:
+        data = self._coordinator.relay.store.get(self._access.job.id, self._key)
+        if data is None:
+            raise _TensorExpiredError
+        self._position += size
+        return data[self._position - size : self._position]
+
+
+async def _send_body(
+    response: Response, read: Callable[[int], Awaitable[bytes]], receive: Receive, send: Send, *, idle_seconds: float
+) -> None:
+    """Send the headers of a response, and its Content-Length from `read`. Raises TimeoutError for a slow client."""
+    deadline = _TransferDeadline(idle_seconds)
+    disconnected = asyncio.create_task(_wait_for_disconnect(receive))
+    try:
+        await send({"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers})
+        remaining_bytes = int(response.headers["Content-Length"])
+        has_more = True
+        while has_more and not disconnected.done():
+            chunk = await read(min(_READ_BYTES, remaining_bytes))
+            remaining_bytes -= len(chunk)
+            has_more = bool(chunk) and remaining_bytes > 0
+            async with deadline.timeout():
+                await send({"type": "http.response.body", "body": chunk, "more_body": has_more})
+            deadline.extend(len(chunk))
+    finally:
+        disconnected.cancel()
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

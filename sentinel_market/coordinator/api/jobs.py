@@ -1,7 +1,7 @@
 """The HTTP routes of jobs. `network/transport/client.py` is their client.
 
 Anybody may read the job file. `services/authorization.py` decides who may use the feed, the blobs and the statuses.
-`services/delivery.py` decides which blobs a party may download.
+`services/delivery.py` decides which blobs a party may download, and `services/relay.py` who may use a tensor.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Header, HTTPException, Path, Query, Request, Response
 
-from sentinel_market.coordinator.api.bodies import BlobResponse, BodyDep
+from sentinel_market.coordinator.api.bodies import BlobResponse, BodyDep, TensorResponse
 from sentinel_market.coordinator.api.dependencies import (
+    ContextDep,
     CoordinatorDep,
     JobId,
     TokenDep,
@@ -40,6 +41,7 @@ from sentinel_market.coordinator.storage.limits import (
     max_message_bytes,
     max_status_bytes,
 )
+from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.spec import Digest
 from sentinel_market.network.transport.api import (
     MAX_PART_BYTES,
@@ -51,6 +53,7 @@ from sentinel_market.network.transport.api import (
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
+from sentinel_market.protocol.relay import RelayDigests, TensorKey
 from sentinel_market.protocol.status import JobStatuses, Status
 
 router = APIRouter(tags=["Jobs"])
@@ -61,6 +64,8 @@ _DOWNLOADS: Responses = {
     307: {"description": "Location has a presigned URL of the blob."},
     **errors(416),
 }
+_TENSORS: Responses = {200: {"content": BINARY}, 204: {"description": "The tensor is absent, or has expired."}}
+_TENSOR_PATH = "/jobs/{job}/relay/{run}/{cursor}/{stage}/{direction}/{microbatch}"
 _UPLOAD_ERRORS = _PARTY_ERRORS | errors(*BODY_ERRORS)
 
 
@@ -111,6 +116,21 @@ _JobOfStatusReader = Annotated[Job, Depends(_require_status_reader)]
 _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.")]
 _BlobSize = Annotated[int, Query(ge=1, lt=2**53, description="The size of the whole blob, in bytes.")]
 _IsEvidence = Annotated[bool, Query(description="Use the verifier's separate quota for evidence.")]
+_Run = Annotated[Digest, Path(description="The id of the replica's run in the current round.")]
+_Cursor = Annotated[int, Path(ge=0, lt=2**32, description="The batches that the replica has read before the step.")]
+
+
+async def _get_tensor_key(
+    run: _Run,
+    cursor: _Cursor,
+    stage: Annotated[int, Path(ge=0, lt=2**16, description="The stage that sends the tensor.")],
+    direction: Annotated[Direction, Path(description="An activation goes forward, and its gradient backward.")],
+    microbatch: Annotated[int, Path(ge=0, lt=2**16, description="The index of the microbatch in its step.")],
+) -> TensorKey:
+    return TensorKey(run, cursor, stage, direction, microbatch)
+
+
+_Key = Annotated[TensorKey, Depends(_get_tensor_key)]
 
 
 @router.get("/jobs/{job}/feed", responses=_PARTY_ERRORS)
@@ -229,6 +249,33 @@ async def complete_upload(
     upload = UploadId(job=access.job.id, party=access.party, blob=digest, blob_size=size)
     async with _storing(coordinator, access, upload):
         return await coordinator.uploads.complete(access, upload)
+
+
+@router.put(_TENSOR_PATH, status_code=204, responses=_UPLOAD_ERRORS | errors(409), openapi_extra=BINARY_BODY)
+async def put_tensor(*, access: _Member, coordinator: CoordinatorDep, key: _Key, body: BodyDep) -> None:
+    """Put a tensor into the relay, as its sender. Putting the same bytes again changes nothing."""
+    with coordinator.jobs.count_request(access):
+        await coordinator.relay.put(access, key, body.stream(), size=body.size)
+
+
+@router.get(_TENSOR_PATH, response_class=Response, responses=_PARTY_ERRORS | _TENSORS)
+async def get_tensor(
+    *, access: _Member, coordinator: CoordinatorDep, context: ContextDep, key: _Key, wait: WaitSeconds = 0
+) -> Response:
+    """Get a tensor from the relay, or wait for it. Only its receiver and the job's verifier may read it."""
+    context.is_secret = access.party.role is Role.VERIFIER  # Workers must not learn which tensors are checked.
+    with coordinator.jobs.count_request(access):
+        size = await coordinator.relay.wait_for_tensor(access, key, wait=wait)
+    return Response(status_code=204) if size is None else TensorResponse(coordinator, access, key, size=size)
+
+
+@router.get("/jobs/{job}/relay/{run}/{cursor}", responses=_PARTY_ERRORS)
+async def get_relay_digests(
+    *, access: _Member, coordinator: CoordinatorDep, run: _Run, cursor: _Cursor
+) -> RelayDigests:
+    """Return the digests of a step's tensors. Only the replica's workers and the job's verifier may read them."""
+    with coordinator.jobs.count_request(access):
+        return await coordinator.relay.get_digests(access, run, cursor)
 
 
 @router.get("/jobs/{job}/file", responses=errors(404, 422))

@@ -30,10 +30,15 @@ _SPEED_TEST_BYTES_PER_HOUR: Final = 32 * MAX_SPEED_TEST_BYTES
 
 @dataclass
 class RequestContext:
-    """The per-request state for rate limits and metrics. The byte counts exclude the headers."""
+    """The per-request state for rate limits and metrics. The byte counts exclude the headers.
+
+    Attributes:
+        is_secret: Whether the request is left out of the metrics, which are public.
+    """
 
     client: ClientAddress
     is_party: bool = False
+    is_secret: bool = False
     status: int = 500
     received_bytes: int = 0
     sent_bytes: int = 0

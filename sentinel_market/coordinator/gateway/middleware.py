@@ -108,6 +108,8 @@ class GatewayMiddleware:
             refusal_cost = _REFUSAL_COST if 400 <= context.status < 500 else 0
             traffic_cost = (context.received_bytes + context.sent_bytes) / _BYTES_PER_COST
             self._gateway.charge_address(context, refusal_cost + traffic_cost)
+        if context.is_secret:
+            return
         self._gateway.metrics.count_request(
             scope["method"],
             scope["route"].path if "route" in scope else "other",

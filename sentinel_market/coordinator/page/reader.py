@@ -117,7 +117,7 @@ class ViewReader:
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         cursors = {}
-        if not job.terms.round_kind.merges_updates:
+        if spec is not None and not spec.is_swarm:
             # A cursor counts the batches before a step, so the last recorded step has `recorded_steps - 1`.
             cursors = self._database.progress.get_newest_cursors(job.id, since=job.recorded_steps - 1)
         progress = FeedProgress(
@@ -130,7 +130,7 @@ class ViewReader:
             late_pay=self._explain_late_pay(job),
             cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
-            training_curve=self._read_training_curve(job),
+            training_curve=self._read_training_curve(job, spec),
             validation_curve=self._thin_validation_curve(validation),
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
@@ -207,8 +207,8 @@ class ViewReader:
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
 
-    def _read_training_curve(self, job: Job) -> list[tuple[int, float]]:
-        if job.terms.round_kind.merges_updates:
+    def _read_training_curve(self, job: Job, spec: JobSpec | None) -> list[tuple[int, float]]:
+        if spec is not None and spec.is_swarm:
             sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
             curve = self._database.progress.list_merged_curve(job.id, sampled[::-1])
         else:

@@ -256,7 +256,7 @@ class RunReader(ViewReader):
         training = []
         validation = []
         for job in jobs:
-            training.append(self._read_training_curve(job))
+            training.append(self._read_training_curve(job, self._history.get_spec(job.id)))
             validation.append(self._thin_validation_curve(self._list_points(job)))
         return join_curves(rows, training, validation)
 

@@ -30,6 +30,7 @@ from sentinel_market.protocol.messages import (
     RulingMessage,
     Signed,
     StepMessage,
+    VerifierStopMessage,
     WorkerMessage,
 )
 from sentinel_market.protocol.status import Status
@@ -145,6 +146,14 @@ class Authorizer:
     async def list_worker_keys(self, job: Job) -> set[str]:
         """Return the signing keys of `list_workers`."""
         return {lease.key for lease in await self.list_workers(job)}
+
+    async def signs_for_any(self, job: Job, key: str, workers: Collection[LeaseId]) -> bool:
+        """Return whether one of these leases has this key. A lease's key never changes."""
+        for worker in workers:
+            lease = await self._get_lease(job, worker)
+            if lease is not None and lease.key == key:
+                return True
+        return False
 
     async def _require(
         self, job: Job, check: Callable[[Job, float | None], Awaitable[T | None]], refusal: str
@@ -266,7 +275,7 @@ def _fits_job(message: Message, job: Job) -> bool:
     """Return whether the message names this job, and only replicas and steps that the job has."""
     if message.job != job.id:
         return False
-    if isinstance(message, StepMessage):
+    if isinstance(message, StepMessage | VerifierStopMessage):
         return _has_step(job, message)
     if isinstance(message, RoundMessage):
         return message.record.job == job.id and all(_has_step(job, finding) for finding in message.findings)
@@ -275,5 +284,5 @@ def _fits_job(message: Message, job: Job) -> bool:
     return True
 
 
-def _has_step(job: Job, step: StepMessage | Finding) -> bool:
+def _has_step(job: Job, step: StepMessage | VerifierStopMessage | Finding) -> bool:
     return step.replica < job.terms.replicas and step.cursor <= job.terms.steps

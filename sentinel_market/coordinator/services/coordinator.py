@@ -17,6 +17,7 @@ from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.directory import DirectoryService
 from sentinel_market.coordinator.services.feeds import FeedService
 from sentinel_market.coordinator.services.jobs import JobService
+from sentinel_market.coordinator.services.relay import RelayService
 from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.coordinator.services.statuses import StatusService, note_status
 from sentinel_market.coordinator.services.uploads import UploadService
@@ -40,6 +41,7 @@ class Coordinator:
         statuses: Keeps the heartbeat status of each worker and verifier in a job.
         blobs: Uploads and downloads the content-addressed files of jobs.
         uploads: Receives large blobs in parts.
+        relay: Passes tensors between the stages of pipelines, in memory.
         feeds: Keeps each job's ordered list of signed messages.
         directory: Lists the machines that are online, and the jobs that need workers.
         indexer: Copies the events of the chain into the database.
@@ -65,8 +67,9 @@ class Coordinator:
         self.statuses = StatusService(chain, self.database, self.authorizer)
         self.blobs = BlobService(blob_store, self.database, self.jobs, settings=settings)
         self.uploads = UploadService(self.blobs, self.database, self.jobs, settings=settings)
+        self.relay = RelayService(chain, self.authorizer, self.jobs, max_bytes=settings.max_relay_bytes)
         self.feeds = FeedService(
-            self.authorizer, self.database, jobs=self.jobs, blobs=self.blobs, watcher=chain.watcher
+            self.authorizer, self.database, jobs=self.jobs, blobs=self.blobs, watcher=chain.watcher, relay=self.relay
         )
         self.directory = DirectoryService(chain, self.database)
         self.indexer = Indexer(chain.client, self.database.engine)
@@ -109,6 +112,7 @@ class Coordinator:
     def end_long_polls(self) -> None:
         """Answer all long polls now, so that the server can stop."""
         self.feeds.end_long_polls()
+        self.relay.end_long_polls()
         self.directory.end_long_polls()
 
     def close(self) -> None:

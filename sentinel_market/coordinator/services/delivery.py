@@ -33,6 +33,7 @@ from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess, JobState, PaidBlobs
 from sentinel_market.coordinator.storage.limits import Party, Role
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import topic_stage
 
@@ -142,7 +143,7 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
         paid.missing.add(record.checkpoint)
         if not record.total_steps:
             paid.untrained.add(record.checkpoint)
-        paid.digests.update(_list_paid_updates(coordinator, job, record))
+        paid.digests.update(_list_paid_updates(coordinator, job, state.spec, record))
     paid.recent = recent
     paid.newest_record = job.newest_record
 
@@ -171,7 +172,7 @@ def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkp
             paid.digests |= digests
 
 
-def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) -> list[str]:
+def _list_paid_updates(coordinator: Coordinator, job: Job, spec: JobSpec | None, record: RoundRecord) -> list[str]:
     """Return the blobs of the updates that a record pays. Updates that are not stored are skipped.
 
     A single replica has one update per step, and `previous` links them. A swarm's record lists only one update of
@@ -180,7 +181,7 @@ def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) 
     blobs = []
     digests = [work.newest_update for work in record.work]
     num_updates = 1
-    if job.terms.round_kind.runs_ahead:
+    if spec is not None and spec.round_kind.runs_ahead:
         num_updates = min((work.steps for work in record.work), default=0)
     for _ in range(num_updates):
         updates = coordinator.database.messages.list_updates(job.id, digests)

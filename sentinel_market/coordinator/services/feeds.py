@@ -22,6 +22,7 @@ from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, Authorizer
 from sentinel_market.coordinator.services.blobs import BlobService
 from sentinel_market.coordinator.services.jobs import JobAccess, JobService
+from sentinel_market.coordinator.services.relay import RelayService
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.coordinator.storage.limits import Party, Role, max_message_bytes
 from sentinel_market.coordinator.storage.recent import RecentCache
@@ -30,11 +31,14 @@ from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     AuditMessage,
     Envelope,
+    LocalStepMessage,
     Message,
     ReportMessage,
     RoundMessage,
+    StopMessage,
     TensorMessage,
     UpdateMessage,
+    VerifierStopMessage,
     find_topic,
     open_envelope,
 )
@@ -71,13 +75,21 @@ class FeedService:
     """Appends messages to the feeds, and answers long polls."""
 
     def __init__(
-        self, authorizer: Authorizer, database: Database, *, jobs: JobService, blobs: BlobService, watcher: ChainWatcher
+        self,
+        authorizer: Authorizer,
+        database: Database,
+        *,
+        jobs: JobService,
+        blobs: BlobService,
+        watcher: ChainWatcher,
+        relay: RelayService,
     ) -> None:
         self._authorizer = authorizer
         self._database = database
         self._jobs = jobs
         self._blobs = blobs
         self._watcher = watcher
+        self._relay = relay
         self._heads: defaultdict[str, _FeedHead] = defaultdict(_FeedHead)
         self._recent = RecentCache(_RECENT_BYTES, _count_content_bytes)
         self._reported_jobs: asyncio.Future[list[str]] | None = None
@@ -111,10 +123,12 @@ class FeedService:
             author = Party(Role.JUDGE, author.address)  # Use the separate quota, since the usual one may be full.
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
-        keeps_updates = not job.terms.round_kind.merges_updates or (spec is not None and spec.rounds.keep_history)
+        keeps_updates = spec is None or not spec.round_kind.merges_updates or spec.rounds.keep_history
         expires = isinstance(message, TensorMessage) or (isinstance(message, UpdateMessage) and not keeps_updates)
         append = self._database.messages.append
         self.note_message(await asyncio.to_thread(append, signed, author, limits, topic=topic, expires=expires))
+        if isinstance(message, LocalStepMessage | StopMessage | VerifierStopMessage):
+            await self._relay.note_message(access, message)
 
     async def _check_proof(self, access: JobAccess, proof: AuditMessage) -> None:
         """Raise MalformedError unless a proof is valid. A verifier could make up an update with its own audit key."""

@@ -42,6 +42,7 @@ from sentinel_market.protocol.costs.storage import (
 )
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
+from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import SpecError
@@ -88,6 +89,7 @@ class JobState:
         is_marked_accepted: Whether this process has noted the job's acceptance in the database.
         statuses: The statuses by key. Unless `has_statuses` is set, they must be read from the database again.
         saved_checkpoints: The checkpoints that `save_steps` keeps, up to the record with the digest `saved_until`.
+        runs: The plans of the round after the record with the digest `planned_record`, by run. The relay caches them.
     """
 
     has_file: bool = False
@@ -101,6 +103,8 @@ class JobState:
     paid: PaidBlobs = field(default_factory=PaidBlobs)
     saved_checkpoints: set[str] = field(default_factory=set)
     saved_until: str = ""
+    runs: dict[str, ReplicaPlan] = field(default_factory=dict)
+    planned_record: str = ""
 
     def set_file(self, file: bytes, terms: Terms) -> None:
         """Remember the job's file."""

@@ -127,15 +127,15 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
     if job is None or record is None:
         return job_id
     state = coordinator.jobs.states.get(job_id)
-    round_kind = job.terms.round_kind
+    spec = state.spec if state else None
 
     def can_expire(header: bytes) -> bool:
-        return is_microbatch(header) or (round_kind.merges_updates and is_update(header))
+        return is_microbatch(header) or (spec is not None and spec.round_kind.merges_updates and is_update(header))
 
     def delete() -> None:
         topics = []
-        if state and state.spec and not round_kind.runs_ahead:
-            topics = _list_ended_topics(coordinator, job, state.spec)
+        if spec is not None and not spec.round_kind.runs_ahead:
+            topics = _list_ended_topics(coordinator, job, spec)
         released = coordinator.database.messages.release_expired(job_id, record.cursors[: job.terms.replicas], topics)
         blobs = _select_blobs(coordinator, job_id, released, can_expire)
         _discard(coordinator, job_id, blobs)
@@ -174,7 +174,8 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
     if confirmed is None or confirmed.newest_record == pruning.seen:
         return
 
-    num_recent = count_catch_up_updates(state.spec) if state.spec.round_kind.merges_updates else 0
+    spec = state.spec
+    num_recent = count_catch_up_updates(spec) if spec.round_kind.merges_updates else 0
 
     def prune() -> None:
         for age, record in enumerate(coordinator.chain.client.market.iter_records(confirmed, after=pruning.base)):
@@ -183,7 +184,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
                 earlier = islice(coordinator.chain.client.market.iter_records(confirmed), age, None)
                 merges = (other.checkpoint for other in earlier if other.work)
-                _delete_before(coordinator, confirmed, record, recent=set(islice(merges, num_recent)))
+                _delete_before(coordinator, confirmed, spec, record, recent=set(islice(merges, num_recent)))
                 pruning.base = record.digest()
                 pruning.steps = record.total_steps
                 pruning.rounds = confirmed.rounds - age
@@ -211,14 +212,14 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
     return all(store.get_size(job_id, digest) is not None for digest in manifest.stages)
 
 
-def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord, *, recent: set[str]) -> None:
+def _delete_before(coordinator: Coordinator, job: Job, spec: JobSpec, record: RoundRecord, *, recent: set[str]) -> None:
     """Delete the updates and the checkpoints that precede a record. Keep the best, the saved and the starting one.
 
     Args:
         recent: The checkpoints that lose only their states, and keep their manifests and their merged updates.
     """
     messages = coordinator.database.messages
-    if not job.terms.round_kind.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
+    if not spec.round_kind.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
         updates = messages.release_updates(job.id, record.total_steps)
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 

@@ -8,12 +8,13 @@ const METRIC_NAMES = new Map([
   ["l2", "normalized L2 distance to the EMA"],
   ["sign_flips", "sign flip ratio against the EMA"],
   ["sliced_wasserstein", "sliced Wasserstein distance to the EMA"],
-  ["cosine", "cosine with the tensor received"],
+  ["input_cosine", "cosine with the tensor received"],
+  ["ema_cosine", "cosine with the EMA"],
   ["token_cosine", "token cosine"],
   ["target_cosine", "target cosine"],
 ]);
 
-export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric);
+export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric.replaceAll("_", " "));
 export const tensorName = ({ stage, tensor }) => `Stage ${stage}, ${tensor.replace("_", " ")}`;
 export const curveName = (ema) => tensorName(ema) + (ema.metric.endsWith("cosine") ? ", cosine" : "");
 

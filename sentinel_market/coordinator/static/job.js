@@ -38,7 +38,7 @@ import {
 } from "./components.js";
 import { emaChart, curveName } from "./ema.js";
 import { payCard, payNotices } from "./pay.js";
-import { isSwarm, swarmCard } from "./swarm.js";
+import { swarmCard } from "./swarm.js";
 
 const SHOWN_EVENTS = 8;
 
@@ -56,14 +56,14 @@ export function renderJob([job], choices) {
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
-  const stepsTitle = isSwarm(job) ? "Recorded steps" : "Paid steps";
+  const stepsTitle = job.is_swarm ? "Recorded steps" : "Paid steps";
   const main = [
     curveCard(job),
-    isSwarm(job) && payCard("Workers' pay", job.pay),
+    job.is_swarm && payCard("Workers' pay", job.pay),
     distanceCard(job, choices),
-    isSwarm(job) ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
+    job.is_swarm ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
     tallyCard(job),
-    !isSwarm(job) && workersCard(job),
+    !job.is_swarm && workersCard(job),
     eventsCard(job, choices),
   ];
   const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
@@ -81,7 +81,7 @@ export function renderJob([job], choices) {
         timeFigure(job),
         [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
       ),
-      isSwarm(job) && swarmCard(job),
+      job.is_swarm && swarmCard(job),
       element(
         "div",
         { class: "columns" },
@@ -126,7 +126,7 @@ export function timeFigure(job) {
 export function curveCard(job, restarts = []) {
   if (!job.training_curve.length && !job.validation_curve.length)
     return card("Loss", {}, emptyState("The loss curve appears with the first step."));
-  const source = isSwarm(job)
+  const source = job.is_swarm
     ? "The training loss is the mean of the updates that a round has merged."
     : "Workers report the training loss before any audit.";
   return card(
@@ -152,7 +152,7 @@ function distanceCard(job, choices) {
     job.distances[0];
   const hint = [
     "Steps outside the thresholds are audited. The verifier has none while it warms up.",
-    isSwarm(job) &&
+    job.is_swarm &&
       "Each point is the most unusual merged replica of its round. With local steps, a flag can lapse without an audit.",
   ];
   return card(

@@ -7,7 +7,7 @@ const STATES = {
   held: "It awaits the audit of its pay period.",
   released: "It belongs to the worker.",
   frozen: "Its pay period failed, or had damaged weights.",
-  burnt: "Another stage of its pipeline was false.",
+  burnt: "Its update was missing, or another stage of its pipeline was false.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };
 const FAILURES = ["damaged", "unfinished", "unreleased"];

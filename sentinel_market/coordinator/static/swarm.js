@@ -9,13 +9,12 @@ const OUTCOMES = {
   audited: "Merged and audited",
   flagged: "Flagged and merged",
   left_out: "Recorded, but left out of the merge",
+  missing: "Recorded, but its update was missing",
   late: "Its replica was late",
   voided: "Another stage was rejected",
   rejected: "Rejected",
   slashed: "Rejected and slashed",
 };
-
-export const isSwarm = (job) => job.grid.length > 1;
 
 /** Return a bar for each round, as high as the slot's steps. The text alternative has the steps and outcomes. */
 function outcomeStrip(rounds, slot, mostSteps) {

@@ -415,15 +415,20 @@ class TrainSpec:
 
     @property
     def is_swarm(self) -> bool:
-        """Whether several replicas share the model."""
-        return self.parallelism.replicas > 1
+        """Whether each round merges one update of each replica. With local steps, even a single replica does that."""
+        return self.parallelism.replicas > 1 or self.training.has_local_steps
 
     @property
     def num_merges(self) -> int:
         """The rounds if all replicas deliver all their steps. A single replica without local steps has none."""
-        if not self.is_swarm and not self.training.has_local_steps:
+        if not self.is_swarm:
             return 0
         return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
+
+    @property
+    def num_replayed_stages(self) -> int:
+        """The stages that one replay computes. Local steps keep no tensor of a boundary, so they need all stages."""
+        return self.parallelism.stages if self.training.has_local_steps else 1
 
     @property
     def step_size(self) -> int:
@@ -522,7 +527,7 @@ class TrainSpec:
         problems = []
         if self.parallelism.stages > self.model.num_layers:
             problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
-        if self.is_swarm and self.parallelism.devices > 1:
+        if self.parallelism.replicas > 1 and self.parallelism.devices > 1:
             problems.append(f"replicas is {self.parallelism.replicas}; each device is a replica, so use --replicas 1")
         if training.warmup_steps > training.steps and not self.start.steps:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")

@@ -30,8 +30,8 @@ class TrainingConfig(TrainingSection):
 
     @property
     def has_outer_momentum(self) -> bool:
-        """Whether rounds of local steps are applied with momentum. A single replica of Muon just keeps its steps."""
-        return self.replicas > 1 or self.optimizer != "muon"
+        """Whether rounds of local steps are applied with momentum. A single replica just keeps its steps."""
+        return self.replicas > 1
 
     @property
     def decay_start(self) -> int:

@@ -99,7 +99,7 @@ class Merge:
 def merge_round(
     stages: Sequence[Stage],
     checkpoints: Sequence[Checkpoint],
-    contributions: Sequence[Sequence[Contribution]],
+    contributions: Sequence[Sequence[Contribution | None]],
     *,
     config: TrainingConfig,
     steps: range,
@@ -116,7 +116,9 @@ def merge_round(
 
     Args:
         stages: All stages of the model. Without a loss check, any of them can be merged alone.
-        contributions: For each stage, the contribution of each replica.
+        contributions: For each stage, the contribution of each replica, or None if that stage has delivered nothing.
+            A stage is merged from the contributions that it has, and counts as zero without any. Each replica needs
+            one in some stage. Without any replica, the momentum is cleared, so that the weights stay in place.
         steps: As in `apply_merged`.
         common_rows: `Corpus.train`, the training rows that every machine has. With None, the loss is not checked.
         start_rows: `measure_gradient_rows` of the run's first weights. With 0, the rows are not checked.
@@ -140,17 +142,18 @@ def merge_round(
         return Merge(updates, states, clears_momentum=clears_momentum)
 
     all_updates = frozenset(range(len(contributions[0])))
-    merge = merge_only(all_updates, clears_momentum=False)
-    if not config.has_local_steps or common_rows is None:
+    merge = merge_only(all_updates, clears_momentum=not all_updates)
+    if not config.has_local_steps or common_rows is None or not all_updates:
         return merge
 
     assert len(stages) == stages[0].num_stages, "the loss check needs the whole model"
     # A worker cannot fit a false update to the drawn rows, because changing the update changes the seed.
     seed = "".join(digest_tensors(update.to_tensors()) for update in merge.updates)
-    first_stage = contributions[0]  # It stands for the replicas, whose stages all have the same steps and rows.
+    # Any stage can stand for its replica, because all stages of a replica have the same steps and rows.
+    replicas = [next(filter(None, by_stage)) for by_stage in zip(*contributions, strict=True)]
     old_weights = [checkpoint.weights for checkpoint in checkpoints]
     measure_rise = make_loss_check(
-        stages, old_weights, _list_row_readers(first_stage), common_rows=common_rows, seed=seed, config=config
+        stages, old_weights, _list_row_readers(replicas), common_rows=common_rows, seed=seed, config=config
     )
 
     def measure(weights: Sequence[Tensor]) -> float:
@@ -180,7 +183,7 @@ def merge_round(
     kept = all_updates.difference(left_out)
 
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
-    if _has_most_steps(left_out, first_stage):
+    if _has_most_steps(left_out, replicas):
         rise_to_beat = 0.0  # Leaving out most steps counts towards damage, so any fall of the loss is better.
     else:
         rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
@@ -258,7 +261,7 @@ def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
 
 
 def merge_updates(
-    contributions: Sequence[Contribution],
+    contributions: Sequence[Contribution | None],
     config: TrainingConfig,
     size: int,
     *,
@@ -272,6 +275,7 @@ def merge_updates(
     The host quantizes each chunk of the mean as soon as it is summed, so the whole mean never exists there.
 
     Args:
+        contributions: None stands for a replica without an update, which has no part in the mean.
         paddings: The parts between the parameters. The mean is zero there, although an update of 1 bit is not.
         kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
             a false update would otherwise gain weight when others are left out.
@@ -281,9 +285,10 @@ def merge_updates(
     Raises:
         NonFiniteError: The sum overflows.
     """
-    factors = compute_factors(contributions)
+    present = {index: contribution for index, contribution in enumerate(contributions) if contribution is not None}
+    factors = dict(zip(present, compute_factors(list(present.values())), strict=True)) if present else {}
     updates = {}
-    for index, contribution in enumerate(contributions):
+    for index, contribution in present.items():
         if kept is None or index in kept:
             updates[index] = contribution.load()
 
@@ -291,7 +296,7 @@ def merge_updates(
         total = as_array(torch.zeros(part.stop - part.start, device=device))
         for index, update in updates.items():
             values = as_array(update.dequantize(part))
-            limit = contributions[index].limit
+            limit = present[index].limit
             if math.isfinite(limit):
                 values = values.clip(-limit, limit)
             values *= scale * factors[index]

@@ -13,11 +13,12 @@ from dataclasses import fields, replace
 import torch
 from torch import Tensor
 
-from sentinel_market.engine.config.boundaries import boundary_bytes
+from sentinel_market.engine.config.boundaries import Direction, Shape, boundary_bytes
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.steps.step import Update
 from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
 from sentinel_market.engine.values.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
@@ -58,7 +59,7 @@ def decode_update(data: Blob, model: StageLayout, batch: Batch, *, config: Train
     outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
     step_losses = tensors.pop(_STEP_LOSSES, None)
     gradient = QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits)
-    return Update(outputs, gradient, step_losses=step_losses)
+    return Update(outputs, gradient, num_steps=batch.num_steps, step_losses=step_losses)
 
 
 def decode_gradient(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
@@ -114,6 +115,21 @@ def load_output(data: Blob, model: StageLayout, config: TrainingConfig) -> Micro
     if not tensors.keys() <= {field.name for field in fields(MicrobatchOutput)}:
         raise MalformedError("the tensors are not the outputs of a microbatch")
     return MicrobatchOutput(**tensors)
+
+
+def save_boundary(direction: Direction, codes: Tensor) -> bytes:
+    """Return the bytes in which the codes of a microbatch's activation or gradient go through the relay."""
+    return bytes(save_tensors({direction: codes}))
+
+
+def load_boundary(data: Blob, direction: Direction, shape: Shape, config: TrainingConfig) -> Tensor:
+    """Read the untrusted result of `save_boundary`, and return the codes of a tensor of this shape.
+
+    Raises:
+        MalformedError: The data holds anything else, or the tensor is not finite.
+    """
+    tensors = load_tensors(bytes(data), max_tensors=1, max_payload_bytes=boundary_bytes(config, shape, direction))
+    return get_codec(config, direction).require_valid(tensors.get(direction), "the tensor", shape)
 
 
 def _load_update(data: Blob, model: StageLayout, config: TrainingConfig) -> dict[str, Tensor]:

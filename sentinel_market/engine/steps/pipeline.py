@@ -108,6 +108,17 @@ def group_microbatches(model: Stage, batch: Batch) -> list[range]:
     return [indices[start : start + size] for start in indices[::size]]
 
 
+def list_boundaries(num_stages: int) -> list[tuple[Direction, int]]:
+    """Return the direction and the sending stage of the tensors that cross a boundary in a step, in causal order."""
+    boundaries: list[tuple[Direction, int]] = [("forward", stage) for stage in range(num_stages - 1)]
+    return boundaries + [("backward", stage) for stage in reversed(range(1, num_stages))]
+
+
+def find_receiver(stage: int, direction: Direction) -> int:
+    """Return the stage to which a stage sends its tensors of this direction."""
+    return stage + 1 if direction == "forward" else stage - 1
+
+
 def boundary_shape(model: Stage, microbatch: Microbatch) -> Shape:
     """Return the shape of a microbatch's activation and of its gradient."""
     sequences, length = microbatch.tokens.shape

@@ -17,6 +17,7 @@ import blake3
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.engine.steps.pipeline import (
@@ -27,7 +28,7 @@ from sentinel_market.engine.steps.pipeline import (
     run_schedule,
 )
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.batches import Batch, LocalSteps
+from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import (
     QuantizedGradient,
     digest_block_sums,
@@ -38,6 +39,8 @@ from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 StepCallback = Callable[[float], bool | None]
 """A function that gets the loss after each local step. It returns True to end the update, or raises to cancel it."""
+BoundaryCallback = Callable[[Direction, int, Sequence[Tensor]], None]
+"""A function that gets a direction, a stage, and the codes of each microbatch that this stage sends in a local step."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +52,8 @@ class Update:
         gradient: After local steps, this is the pseudo-gradient. It is None if a pipeline stage has sent
             outputs, but has not completed its step.
         grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
-        step_losses: The mean loss of each of n local steps: fp32, shape [n]. All stages of a replica have the same.
+        num_steps: The number n of local steps, or 1 without them.
+        step_losses: The mean loss of each local step: fp32, shape [n]. Only the last stage has them.
         secret: A digest of the gradient before quantization. Only a machine that has computed the whole step knows it,
             so it must never be sent or logged. It is None unless it was asked for, and for a gradient of zeros.
     """
@@ -57,13 +61,9 @@ class Update:
     outputs: tuple[MicrobatchOutput, ...]
     gradient: QuantizedGradient | None
     grad_norm: float = 0.0
+    num_steps: int = 1
     step_losses: Tensor | None = None
     secret: bytes | None = field(default=None, repr=False)
-
-    @property
-    def num_steps(self) -> int:
-        """The number of local steps, or 1 without them."""
-        return 1 if self.step_losses is None else len(self.step_losses)
 
     @property
     def loss(self) -> float | None:
@@ -107,13 +107,13 @@ def compute_update(
         NonFiniteError: An output or the gradient contains NaN or Inf.
     """
     if batch.local_steps is not None:
-        [update] = _compute_local_updates(
-            [model], [weights], batch.local_steps, config=config, after_step=after_local_step, with_secret=with_secret
+        [update] = compute_pipeline_updates(
+            [model], [weights], batch, config=config, after_local_step=after_local_step, with_secret=with_secret
         )
         return update
 
     model.load_weights(weights)
-    outputs = _run_loaded(model, batch, config, link)
+    outputs = run_loaded(model, batch, config, link)
     gradient = model.compute_gradient(config)
     quantized = quantize_gradient(gradient, config.bits)
     secret = _compute_secret(gradient, quantized) if with_secret else None
@@ -127,58 +127,71 @@ def _compute_secret(gradient: Tensor, quantized: QuantizedGradient) -> bytes | N
     return digest_block_sums(gradient) if has_secret else None
 
 
-def _compute_local_updates(
-    stages: Sequence[Stage],
-    weights: Sequence[Tensor],
-    steps: LocalSteps,
-    *,
-    config: TrainingConfig,
-    after_step: StepCallback,
-    with_secret: bool = False,
-) -> list[Update]:
-    """Take one replica's local steps in all its stages, and return the update of each stage.
+class LocalUpdate:
+    """One stage's local steps in a round. Creating it loads the weights (fp32, shape [N]) into the stage.
 
-    Each step drains the pipeline: no stage applies a step before all stages have finished its passes.
+    For each step, run the passes of its microbatches, and then call `apply_step`. The passes of a last step that is
+    not applied leave no trace in the update.
     """
-    for model, stage_weights in zip(stages, weights, strict=True):
-        model.load_weights(stage_weights)
-    losses = []
-    norms_by_stage: list[list[float]] = [[] for _ in stages]
-    for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
-        losses.append(_run_all_stages(stages, batch, config))
-        for model, norms in zip(stages, norms_by_stage, strict=True):
-            norms.append(model.step_locally(lr, config))
-        if after_step(losses[-1]):
-            break
 
-    updates = []
-    for model, stage_weights, norms in zip(stages, weights, norms_by_stage, strict=True):
-        gradient = model.compute_pseudo_gradient(stage_weights)
-        quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
+    def __init__(self, model: Stage, weights: Tensor, config: TrainingConfig) -> None:
+        self._model = model
+        self._weights = weights
+        self._config = config
+        self._norms: list[float] = []
+        self._losses: list[float] = []
+        model.load_weights(weights)
+
+    @property
+    def num_steps(self) -> int:
+        """The number of steps that are applied."""
+        return len(self._norms)
+
+    def apply_step(self, lr: float, outputs: Sequence[MicrobatchOutput]) -> None:
+        """Take a step of the inner optimizer. Only the last stage reads `outputs`, for their losses.
+
+        Raises:
+            NonFiniteError: The gradient contains NaN or Inf.
+        """
+        self._norms.append(self._model.step_locally(lr, self._config))
+        if self._model.is_last:
+            self._losses.append(mean_loss(outputs))
+
+    def finish(self, *, with_secret: bool = False) -> Update:
+        """Return the quantized pseudo-gradient of the applied steps. There must be at least one."""
+        model, norms = self._model, self._norms
+        gradient = model.compute_pseudo_gradient(self._weights)
+        quantized = quantize_chunks(gradient.__getitem__, model.size, self._config.bits)
         secret = _compute_secret(gradient, quantized) if with_secret else None
         if secret:
             # At a small learning rate, the local weights move by so few codes that an update can reveal the exact
             # pseudo-gradient. It doesn't reveal the norms of the steps' gradients.
             secret = blake3.blake3(secret + struct.pack(f"<{len(norms)}d", *norms)).digest()
-        updates.append(Update((), quantized, grad_norm=fmean(norms), step_losses=torch.tensor(losses), secret=secret))
-    return updates
+        step_losses = torch.tensor(self._losses) if model.is_last else None
+        return Update(
+            (), quantized, grad_norm=fmean(norms), num_steps=self.num_steps, step_losses=step_losses, secret=secret
+        )
 
 
-def _run_all_stages(stages: Sequence[Stage], batch: Batch, config: TrainingConfig) -> float:
-    """Run a batch forward and backward through stages that have their weights loaded. Return its mean loss.
+def run_all_stages(
+    stages: Sequence[Stage], batch: Batch, config: TrainingConfig, on_boundary: BoundaryCallback
+) -> tuple[MicrobatchOutput, ...]:
+    """Run a batch forward and backward through stages that have their weights loaded. Return the last one's outputs.
 
     A stage before the last repeats its forward pass for the backward pass, unless it has kept the graph.
     """
     stage_batches = [batch]
     for model in stages[:-1]:
-        outputs = _run_loaded(model, stage_batches[-1], config, link=None)
-        stage_batches.append(with_activations(batch, _list_activations(outputs)))
+        activations = _list_activations(run_loaded(model, stage_batches[-1], config))
+        on_boundary("forward", model.stage, activations)
+        stage_batches.append(with_activations(batch, activations))
 
-    outputs = _run_loaded(stages[-1], stage_batches.pop(), config, link=None)
-    loss = mean_loss(outputs)
+    outputs = last_outputs = run_loaded(stages[-1], stage_batches.pop(), config)
     for model in reversed(stages[:-1]):
-        outputs = _run_loaded(model, with_output_gradients(stage_batches.pop(), outputs), config, link=None)
-    return loss
+        gradients = [output.input_gradient for output in outputs if output.input_gradient is not None]
+        on_boundary("backward", model.stage + 1, gradients)
+        outputs = run_loaded(model, with_output_gradients(stage_batches.pop(), outputs), config)
+    return last_outputs
 
 
 def compute_gradient(
@@ -195,12 +208,13 @@ def run_passes(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingC
     A stage before the last runs only forward if the batch has no gradients for it.
     """
     model.load_weights(weights)
-    return _run_loaded(model, batch, config, link=None)
+    return run_loaded(model, batch, config)
 
 
-def _run_loaded(
-    model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink | None
+def run_loaded(
+    model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink | None = None
 ) -> tuple[MicrobatchOutput, ...]:
+    """Like `run_passes`, with the weights that the stage has. `link` is as in `compute_update`."""
     if link is not None and model.num_stages > 1:
         run_schedule(model, batch, config, link)
         return link.flush()
@@ -237,10 +251,26 @@ def compute_pipeline_updates(
     *,
     config: TrainingConfig,
     after_local_step: StepCallback = lambda _: None,
+    on_boundary: BoundaryCallback = lambda *_: None,
+    with_secret: bool = False,
 ) -> list[Update]:
-    """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
+    """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError.
+
+    Args:
+        after_local_step, with_secret: As in `compute_update`.
+        on_boundary: In each local step, it is called for each entry of `list_boundaries`, before the next stage runs.
+    """
     if batch.local_steps is not None:
-        return _compute_local_updates(stages, weights, batch.local_steps, config=config, after_step=after_local_step)
+        local_updates = [LocalUpdate(model, own, config) for model, own in zip(stages, weights, strict=True)]
+        steps = batch.local_steps
+        for step_batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+            # Each step drains the pipeline: no stage applies a step before all stages have finished its passes.
+            outputs = run_all_stages(stages, step_batch, config, on_boundary)
+            for local_update in local_updates:
+                local_update.apply_step(lr, outputs)
+            if after_local_step(mean_loss(outputs)):
+                break
+        return [local_update.finish(with_secret=with_secret) for local_update in local_updates]
 
     # First run forward to get the input of each stage.
     stage_batches = forward_pipeline(stages, weights, batch, config=config)
@@ -251,7 +281,8 @@ def compute_pipeline_updates(
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        updates.insert(0, compute_update(model, weights[model.stage], stage_batch, config=config))
+        update = compute_update(model, weights[model.stage], stage_batch, config=config, with_secret=with_secret)
+        updates.insert(0, update)
     return updates
 
 

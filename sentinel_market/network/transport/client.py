@@ -50,6 +50,7 @@ from sentinel_market.protocol.listing import (
 )
 from sentinel_market.protocol.market import MAX_SLOTS, Domain, Job, Terms
 from sentinel_market.protocol.messages import Envelope, Message, Signed, open_envelope
+from sentinel_market.protocol.relay import MAX_DIGESTS_BYTES, RelayDigests, TensorKey
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.protocol.verdict import ShownVerdict
@@ -79,9 +80,10 @@ class RequestRefusedError(CoordinatorUnavailableError):
 
     Attributes:
         status: 401 without a valid access token; 402 if the job's storage fee is too low; 403 if the sender or the
-            signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob, or two machines
-            share a key; 410 if the job is no longer kept; 413 beyond a limit of size or storage; 422 for a wrong body;
-            429 for too many requests at once; 507 if the storage is full or has failed.
+            signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob, a tensor was put
+            with other bytes, or two machines share a key; 410 if the job is no longer kept; 413 beyond a limit of size
+            or storage; 422 for a wrong body or parameter; 429 for too many requests at once, or a full relay; 507 if
+            the storage is full or has failed.
     """
 
     def __init__(self, status: int, message: str) -> None:
@@ -143,6 +145,10 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
     return spec
 
 
+def _tensor_path(job_id: str, key: TensorKey) -> str:
+    return f"/jobs/{job_id}/relay/{key.run}/{key.cursor}/{key.stage}/{key.direction}/{key.microbatch}"
+
+
 class CoordinatorClient:
     """A thread-safe client of the coordinator's HTTP API.
 
@@ -159,7 +165,7 @@ class CoordinatorClient:
         timeout: The idle timeout, in seconds.
 
     Attributes:
-        on_transfer: A callback that gets the bytes by which a blob's transfer advances. Without it, progress is logged.
+        on_transfer: A callback that gets the bytes by which a transfer advances. Without it, blobs log their progress.
     """
 
     def __init__(
@@ -189,7 +195,7 @@ class CoordinatorClient:
         self._instance = secrets.token_hex(8)  # Lets the coordinator detect two processes with the same key.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
-        """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
+        """Throttle the transfers of blobs and tensors, in each direction. Messages and statuses are exempt."""
         self._uplink = Throttle(bits_per_second)
         self._downlink = Throttle(bits_per_second)
 
@@ -259,6 +265,44 @@ class CoordinatorClient:
             range_digest: The digest of those bytes. With None they are not checked, and must not be trusted.
         """
         return self._download(Wanted(job_id=job_id, blob=digest, start=start, max_bytes=size, digest=range_digest))
+
+    def put_tensor(self, job_id: str, key: TensorKey, data: Blob) -> None:
+        """Put a tensor into the relay. Putting the same bytes again changes nothing, even after they have expired.
+
+        Raises:
+            RequestRefusedError: The key was put with other bytes (409), or is not in the current round's plan (422).
+                After 429, the relay has no room yet, and the caller should wait and put the tensor again.
+        """
+        self._request("PUT", _tensor_path(job_id, key), body=data, pause=partial(self._pace, self._uplink))
+
+    def get_tensor(self, job_id: str, key: TensorKey, *, max_bytes: int, wait: float = 0.0) -> bytes | None:
+        """Get a tensor from the relay, and wait up to `wait` seconds for it. Return None if it is absent or expired.
+
+        The caller must compare the tensor's digest with the digest that its sender signs.
+
+        Raises:
+            MalformedError: The coordinator sends more than `max_bytes`.
+            RequestRefusedError: The key is not in the current round's plan (422).
+        """
+        wait = max(0, min(wait, MAX_WAIT_SECONDS))
+        data = bytearray()  # Without a sink, a large response would go to the disk.
+
+        def receive(chunk: bytes, _: int) -> None:
+            data.extend(chunk)
+            self._pace(self._downlink, len(chunk))
+
+        path = f"{_tensor_path(job_id, key)}?wait={wait:.3f}"
+        response = self._request("GET", path, max_bytes=max_bytes, wait=wait, sink=receive)
+        if response.status == 204:
+            return None
+        if response.blob is None:
+            raise MalformedError(f"the tensor is larger than {max_bytes:,} bytes")
+        return bytes(data)
+
+    def get_relay_digests(self, job_id: str, run: str, cursor: int) -> RelayDigests:
+        """Return the digests of the tensors that were put for a step of the current round."""
+        path = f"/jobs/{job_id}/relay/{run}/{cursor}"
+        return self._get_json(path, RelayDigests, "a list of digests", max_bytes=MAX_DIGESTS_BYTES)
 
     def put_job_file(self, job_id: str, data: bytes, start_from: str = "") -> None:
         """Upload the job file that the job's terms name.
@@ -418,6 +462,11 @@ class CoordinatorClient:
         """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
         self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS)
+
+    def _pace(self, throttle: Throttle, num_bytes: int) -> None:
+        throttle.wait(num_bytes)
+        if self.on_transfer is not None:
+            self.on_transfer(num_bytes)
 
     def _download(self, wanted: Wanted) -> Blob | None:
         reader = self._key.address if self._key else ""  # Programs that share a cache folder each resume their own.

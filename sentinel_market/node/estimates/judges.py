@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from sentinel_market.engine.config.spec import ComputeClass
-from sentinel_market.node.estimates.machines import find_worker_shortage, workload_on
+from sentinel_market.node.estimates.machines import find_judge_shortage, workload_on
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes
 from sentinel_market.protocol.job import JobSpec
@@ -72,12 +72,13 @@ def list_able_judges(spec: JobSpec, court: CourtState, verifier: str) -> set[str
 
 def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     """Return how long the workload's verifier needs to download a report's evidence and to replay both its steps."""
-    replay_seconds = (1 + spec.training.local_steps) * workload.audit_seconds(spec.training.batch_size)
+    num_stage_steps = 1 + spec.num_replayed_stages * spec.training.local_steps  # One is the qualifying step.
+    replay_seconds = num_stage_steps * workload.audit_seconds(spec.training.batch_size)
     return 8 * evidence_bytes(spec) / downlink(workload.verifier) + replay_seconds
 
 
 def _can_judge(spec: JobSpec, machine: Machine, max_seconds: float) -> bool:
-    if spec.compute_class not in machine.classes or find_worker_shortage(spec, machine):
+    if spec.compute_class not in machine.classes or find_judge_shortage(spec, machine):
         return False
     return (
         judge_disk_bytes(spec) <= machine.disk_bytes

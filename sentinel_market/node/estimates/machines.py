@@ -6,6 +6,7 @@ They build the model's skeleton to see what fits the memory, and raise ConfigErr
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -43,8 +44,17 @@ def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[M
 
 
 def find_worker_shortage(spec: TrainSpec, machine: Machine) -> str | None:
-    """Describe the memory that a worker or a judge lacks for one stage of a job. Return None if the stage fits."""
-    plans = memory_plans(spec, machine, "worker")
+    """Describe the memory that a worker lacks for one stage of a job. Return None if the stage fits."""
+    return _find_shortage(memory_plans(spec, machine, "worker"), machine)
+
+
+def find_judge_shortage(spec: TrainSpec, machine: Machine) -> str | None:
+    """Describe the memory that a judge lacks for the stages that it replays. Return None if they fit."""
+    role: ListedRole = "verifier" if spec.num_replayed_stages > 1 else "worker"
+    return _find_shortage(memory_plans(spec, machine, role), machine)
+
+
+def _find_shortage(plans: Sequence[MemoryPlan], machine: Machine) -> str | None:
     plan = choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes)
     if plan.device_bytes > machine.gpu_bytes:
         return describe_shortage("GPU memory", plan.device_bytes, machine.gpu_bytes)

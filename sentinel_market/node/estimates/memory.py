@@ -16,6 +16,7 @@ from sentinel_market.estimates.memory import (
     list_pipeline_plans,
     list_stage_plans,
     pipeline_state,
+    replay_state,
     step_boundary_bytes,
     vector_sizes,
 )
@@ -42,14 +43,17 @@ _ENCODING_BYTES: Final = 8
 def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tuple[MemoryPlan, ...]:
     """Return the ways to hold a job, the fastest first.
 
-    A verifier holds all stages, while a worker or a judge holds only one stage.
+    A verifier holds all stages, while a worker holds only one stage.
     """
     if is_verifier and isinstance(spec, JobSpec) and spec.portable is not None:
         native, portable = spec.by_class  # The portable class needs more memory to compute.
         plans = list_memory_plans(portable, on_gpu=on_gpu, is_verifier=True)
         return tuple(_with_idle_stage(plan, native) for plan in plans)
     if spec.training.has_local_steps:
-        plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
+        if is_verifier and spec.parallelism.stages > 1:
+            plans = list_pipeline_plans(spec, replay_state(spec, on_gpu=on_gpu), on_gpu=on_gpu)
+        else:
+            plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
         return tuple(_with_local_buffers(plan, spec) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)

@@ -102,7 +102,7 @@ class SwarmWorkload(JobWorkload):
         if self.has_local_steps:  # The loss check runs the old and the new weights.
             seconds += 2 * self.pass_seconds(loss_check_rows(self.model.seq_len), self.verifier)
             seconds += self._row_check_seconds()
-            seconds += _STATE_DISK_PASSES * self.checkpoint_bytes / self.verifier.disk_speed
+            seconds += _STATE_DISK_PASSES * self.parallelism.stages * self.checkpoint_bytes / self.verifier.disk_speed
         return seconds + checkpoint_bytes_per_parameter(self.local_steps) * self.num_merged / self.verifier.disk_speed
 
     def record_seconds(self, batch_size: int, bits: GradientBits) -> float:
@@ -190,7 +190,10 @@ class SwarmWorkload(JobWorkload):
         return self.working_seconds(spec) + self._ending_seconds(spec)
 
     def _local_step_seconds(self, batch_size: int) -> float:
-        return self._stage_seconds(batch_size) + self.inner_seconds(self.worker)
+        seconds = self._stage_seconds(batch_size) + self.inner_seconds(self.worker)
+        if self.has_local_steps and self.parallelism.stages > 1:  # Each step waits for the messages of all stages.
+            seconds += self.worker.round_trip_ms / 1000
+        return seconds
 
     def _list_steps(self, spec: JobSpec) -> list[int]:
         """Return the steps that each expected worker does in a round."""

@@ -67,6 +67,8 @@ def estimate_traffic(spec: JobSpec, workload: JobWorkload) -> JobTraffic:
     updates = num_updates * workload.update_bits(training.bits) / 8
     boundary = replica_steps * workload.boundary_bits(training.batch_size) / 8
     all_boundaries = 2 * (shape.stages - 1) * shape.replicas * boundary
+    if training.has_local_steps:  # The verifier reads one microbatch of each step.
+        all_boundaries /= training.num_microbatches
     own_boundaries = count_neighbours(shape) * boundary
 
     num_shards = math.ceil(training.steps * training.batch_size / shard_rows(spec.model.seq_len))

@@ -2,6 +2,7 @@
 
 The plan has room for the slowest workers that accept the job, for a single staffed replica, and for several drops.
 Without `keep_history`, only its messages grow with the steps. A later checkpoint replaces other blobs.
+A pipeline with local steps stores a message for each stage and step, and no tensors, because those go through a relay.
 Sizes are in bytes. All functions are pure, and need no torch.
 """
 
@@ -16,6 +17,7 @@ from sentinel_market.engine.config.spec import ParallelismSection, shard_rows
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_FINDINGS, MAX_MESSAGE_BYTES
+from sentinel_market.protocol.relay import max_tensor_bytes
 from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
 from sentinel_market.protocol.settlement import OPEN_PERIODS_PER_SLOT
 from sentinel_market.utils.errors import Obstacle
@@ -46,6 +48,8 @@ _ROUND_SLOT_BYTES: Final = 512
 """The bytes that each slot usually adds to the verifier's messages in one round."""
 _FINDING_BYTES: Final = 6912
 """The largest `Finding`, with two texts that are all escapes, and a full history of the EMA check."""
+_KEPT_MESSAGE_BYTES: Final = MESSAGE_BYTES + 256
+"""A step message takes this much with its signature, on the verifier's disk and in evidence."""
 _TOKEN_BYTES: Final = 20
 """Evidence has this much for each position of a sequence: the token, its target and its losses."""
 
@@ -105,15 +109,17 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     # Workers may use their whole time limit. Each claim and each drop ends two rounds early.
     num_rounds = count_records(spec, step_seconds=spec.rounds.step_seconds) + 2 * (1 + PLANNED_DROPS) * num_slots
     step_proofs = Usage(PROOF_BYTES, messages=1) * spec.parallelism.stages
+    stop = Usage(MESSAGE_BYTES, messages=1) if _has_step_messages(spec) else Usage(0)
     # A lease can cause two records, a report, the upload of an idle job's newest and best checkpoint, and the proofs of
     # a round that is not paid.
-    report_bytes = _step_evidence_bytes(spec) if spec.round_kind.merges_updates else evidence_bytes(spec)
+    report_bytes = _false_update_bytes(spec) if spec.round_kind.merges_updates else evidence_bytes(spec)
     takeover = one_round * 2 + Usage(report_bytes + 2 * checkpoint_bytes(spec))
-    takeover += step_proofs * max_round_steps(spec)
+    takeover += step_proofs * max_round_steps(spec) + stop * num_replicas
     # The planned takeovers also cover the first and the last records, with their checkpoints.
     verifier = restored + one_round * num_rounds + takeover * PLANNED_DROPS
     # Any update may be flagged and audited. A verifier with a new hot key sends all its proofs once more.
     verifier += step_proofs * 2 * num_updates
+    verifier += stop * _count_sent_updates(spec, num_updates)  # It may stop each replica in each round.
     interval = max(_steps_per_record(spec, spec.rounds.step_seconds), spec.rounds.checkpoint_steps)
     verifier += Usage((_count_kept_steps(spec) // interval + spec.num_saves) * checkpoint_bytes(spec))
     if spec.round_kind.merges_updates:
@@ -126,8 +132,9 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
         # Each slot may be reported. All reports of a stage and a class share one blob for the qualifying step.
-        num_evidence_steps = num_slots + min(num_replicas, spec.parallelism.stages * len(spec.classes))
-        verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
+        num_qualifying_steps = min(num_slots, spec.parallelism.stages * len(spec.classes))
+        verifier += Usage(num_slots * report_bytes + num_qualifying_steps * _step_evidence_bytes(spec))
+        verifier += Usage(num_merged * _merged_bytes(spec))
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec) + spec.tokenizer_bytes),
         worker=_plan_slot(spec, num_updates),
@@ -139,20 +146,45 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
 
 def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     """Return the storage of a slot that is paid for this many updates."""
-    window = _SWARM_WINDOW if spec.round_kind.merges_updates else max_unrecorded_steps(spec) + 1
+    window = _count_window(spec)
     lost = PLANNED_DROPS * window
-    sent = 2 * num_updates + lost  # A swarm's worker may be late in every second round.
+    sent = _count_sent_updates(spec, num_updates)
     if spec.round_kind.merges_updates:
         # Each record releases the updates of its round, and the verifier restores lost checkpoints.
         kept_updates = sent if spec.rounds.keep_history else 2 * window
         kept_bytes = kept_updates * _update_bytes(spec)
     else:
         kept_bytes = (_count_kept_steps(spec) + lost) * _update_bytes(spec) + 2 * checkpoint_bytes(spec)
-    # Each sequence may need its own message to each neighbour.
-    num_messages = sent * (1 + count_neighbours(spec.parallelism) * spec.training.batch_size)
-    # Activations are deleted once their step's record is confirmed, so at most two windows of them are stored.
-    blob_bytes = spec.data.size + kept_bytes + 2 * window * _sent_tensor_bytes(spec)
+    blob_bytes = spec.data.size + kept_bytes
+    if _has_step_messages(spec):
+        # The lost rounds may be whole. Each round also has an update, a stop, and one step that does not count.
+        num_steps = 2 * (num_updates + 1) * min_update_steps(spec) + lost * spec.training.local_steps
+        num_messages = num_steps + 3 * sent
+    else:
+        # Each sequence may need its own message to each neighbour.
+        num_messages = sent * (1 + count_neighbours(spec.parallelism) * spec.training.batch_size)
+        # Activations are deleted once their step's record is confirmed, so at most two windows of them are stored.
+        blob_bytes += 2 * window * _sent_tensor_bytes(spec)
     return Usage(blob_bytes + num_messages * MESSAGE_BYTES, num_messages)
+
+
+def _count_window(spec: JobSpec) -> int:
+    """Return the most updates of a slot that have no confirmed record."""
+    return _SWARM_WINDOW if spec.round_kind.merges_updates else max_unrecorded_steps(spec) + 1
+
+
+def _count_sent_updates(spec: JobSpec, num_paid: int) -> int:
+    """Return the most updates that a slot sends for this many paid ones. It may be late in every second round."""
+    return 2 * num_paid + PLANNED_DROPS * _count_window(spec)
+
+
+def _has_step_messages(spec: JobSpec) -> bool:
+    return spec.training.has_local_steps and spec.parallelism.stages > 1
+
+
+def step_messages_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on one stage's step messages of a round, as the verifier and its evidence keep them."""
+    return spec.training.local_steps * _KEPT_MESSAGE_BYTES if _has_step_messages(spec) else 0
 
 
 def sharded_bytes(spec: JobSpec) -> int:
@@ -187,13 +219,15 @@ def min_update_steps(spec: JobSpec) -> int:
 
 def round_bytes(spec: JobSpec) -> int:
     """Return the bytes that a worker must keep until the record of one round."""
+    if _has_step_messages(spec):
+        return _update_bytes(spec) + step_messages_bytes(spec)
     num_updates = max_round_steps(spec) // spec.training.local_steps
     return num_updates * (_update_bytes(spec) + _sent_tensor_bytes(spec))
 
 
 def worker_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that a worker needs beside the base model."""
-    return round_bytes(spec) + temporary_disk_bytes(spec)
+    return round_bytes(spec) + temporary_disk_bytes(spec, spec.parallelism.stages)
 
 
 def judge_disk_bytes(spec: JobSpec) -> int:
@@ -202,12 +236,17 @@ def judge_disk_bytes(spec: JobSpec) -> int:
     return evidence_bytes(spec) + max(evidence_bytes(spec), temporary_disk_bytes(spec))
 
 
-def temporary_disk_bytes(spec: JobSpec) -> int:
-    """Return the size of the unnamed files of local steps, which are in the cache folder. See `utils.mapped`."""
+def temporary_disk_bytes(spec: JobSpec, stages: int = 1) -> int:
+    """Return the size of the unnamed files of local steps, for the whole model or the largest of `stages` stages.
+
+    The files are in the cache folder. See `utils.mapped`.
+    """
+    if not spec.training.has_local_steps:
+        return 0
     # A late worker has three checkpoints: its last complete one, and those before and after an outer step.
     # Each of these also fits into the space of one checkpoint: the weights after local steps together with their
     # pseudo-gradient, a verifier's merge, and a verifier's evidence.
-    return 3 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) if spec.training.has_local_steps else 0
+    return 3 * checkpoint_bytes(spec, stages) + 2 * _merged_bytes(spec, stages)
 
 
 def verifier_disk_bytes(spec: JobSpec) -> int:
@@ -217,9 +256,9 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates.
     shape = spec.parallelism
     stage_bytes = 2 * shape.replicas * round_bytes(spec)
-    stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec)
+    stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec, shape.stages)
     if spec.training.has_local_steps:  # A paused replay saves its weights and up to two moments, with scales.
-        stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 16 + 1)
+        stage_bytes += _tensor_bytes(spec, stages=shape.stages, bits=3 * 16 + 1)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _periods_bytes(spec)
 
@@ -231,7 +270,9 @@ def _periods_bytes(spec: JobSpec) -> int:
     num_open = (OPEN_PERIODS_PER_SLOT + 1) * spec.num_slots
     num_kept = min(num_open + _CHECKED_UPDATES, training.steps)
 
-    blobs = num_kept * spec.parallelism.stages * round_bytes(spec)
+    # The replay of a pipeline with local steps needs the messages of the steps and of the update, but no blob.
+    stage_bytes = step_messages_bytes(spec) + MESSAGE_BYTES if _has_step_messages(spec) else round_bytes(spec)
+    blobs = num_kept * spec.parallelism.stages * stage_bytes
     weights = num_kept * _tensor_bytes(spec, stages=1, bits=32)  # Each update may be from another round.
     shards_per_update = 1 + math.ceil(training.local_steps * training.batch_size / shard_rows(spec.model.seq_len))
     num_shards = min(num_kept * shards_per_update, spec.data.shards)
@@ -257,7 +298,7 @@ def count_catch_up_updates(spec: JobSpec) -> int:
 
 def evidence_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the evidence of a report: the qualifying step and the false update."""
-    return 2 * _step_evidence_bytes(spec)
+    return _step_evidence_bytes(spec) + _false_update_bytes(spec)
 
 
 def max_round_message_bytes(num_slots: int) -> int:
@@ -292,7 +333,7 @@ def find_storage_excess(spec: JobSpec, caps: StorageCaps, *, uploads_start: bool
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint and uploads_start else 0)
     stage_checkpoint = checkpoint_bytes(spec, spec.parallelism.stages)
     # A step's evidence holds its gradient, losses and activations, so it bounds every blob of a worker.
-    largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))
+    largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec), _false_update_bytes(spec))
     # The workers' half has at most three shares for each slot, and the other half one share for each party.
     workers = plan.workers * 3
     others = Usage(max(plan.verifier.size, plan.submitter.size), plan.verifier.messages) * 2
@@ -329,6 +370,12 @@ def find_storage_excess(spec: JobSpec, caps: StorageCaps, *, uploads_start: bool
             "messages",
             shorter,
         ),
+        (
+            2 * _relay_bytes(spec),
+            caps.max_relay_bytes,
+            "bytes in the relay",
+            "a smaller --batch-size, fewer --activation-bits, or a coordinator with a higher --max-relay-gb",
+        ),
     )
     for needed, limit, unit, way_out in needs:
         if needed > limit:
@@ -336,6 +383,14 @@ def find_storage_excess(spec: JobSpec, caps: StorageCaps, *, uploads_start: bool
                 f"the job may need {needed:,} {unit}, and the coordinator allows {limit:,}", f"use {way_out}"
             )
     return None
+
+
+def _relay_bytes(spec: JobSpec) -> int:
+    """Return the tensors of two steps of all replicas. They must fit the job's share, which is half of the relay."""
+    if not spec.training.has_local_steps:
+        return 0
+    step_tensors = 2 * (spec.parallelism.stages - 1) * spec.training.num_microbatches
+    return 2 * spec.parallelism.replicas * step_tensors * max_tensor_bytes(spec)
 
 
 def _tensor_bytes(spec: JobSpec, *, stages: int, bits: int) -> int:
@@ -356,9 +411,9 @@ def _update_bytes(spec: JobSpec) -> int:
     return gradient + training.batch_size * sequence_bytes + step_loss_bytes
 
 
-def _merged_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on a swarm's merged updates of one round."""
-    return _tensor_bytes(spec, stages=1, bits=spec.training.merged_bits + 1)
+def _merged_bytes(spec: JobSpec, stages: int = 1) -> int:
+    """Return an upper bound on a swarm's merged updates of one round: all, or the largest of `stages` stages."""
+    return _tensor_bytes(spec, stages=stages, bits=spec.training.merged_bits + 1)
 
 
 def _sent_tensor_bytes(spec: JobSpec) -> int:
@@ -373,5 +428,17 @@ def _step_evidence_bytes(spec: JobSpec) -> int:
     training = spec.training
     # The evidence has the weights in fp32, and the quantized gradient.
     vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 + training.bits + 1)
-    rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)
-    return vectors + rows + 2 * _sent_tensor_bytes(spec)
+    return vectors + _rows_bytes(spec) + 2 * _sent_tensor_bytes(spec)
+
+
+def _false_update_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the evidence of the reported update. A whole replica's replay needs all its weights."""
+    if not _has_step_messages(spec):
+        return _step_evidence_bytes(spec)
+    return _tensor_bytes(spec, stages=1, bits=32) + _rows_bytes(spec) + step_messages_bytes(spec)
+
+
+def _rows_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the rows of an update in evidence."""
+    training = spec.training
+    return training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)

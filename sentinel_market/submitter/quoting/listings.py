@@ -187,6 +187,6 @@ def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: 
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
     smallest = choose_memory_plan(machines.memory_plans(spec, listing.machine, listing.role))
     shortage = find_memory_shortage(spec, smallest, listing.machine)
-    if shortage and listing.role == "worker" and not spec.training.has_local_steps:
+    if shortage and listing.role == "worker":
         return Obstacle(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")
     return shortage

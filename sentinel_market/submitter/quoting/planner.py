@@ -22,6 +22,7 @@ from sentinel_market.protocol.costs.review import pool_needs_judges
 from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.job import JobSpec, PortableSection, min_portable_steps
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
+from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting import listings, pricing, solo, swarm
 from sentinel_market.submitter.quoting.listings import Ranking
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
@@ -66,8 +67,8 @@ def plan_job(request: JobRequest) -> JobPlan:
 def _choose_plan(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
 
-    A swarm with local steps also gets a mixed plan for each native class that a worker has. Such a plan comes first,
-    because it excludes no GPU, and lets each GPU train in its fastest class.
+    A swarm of one stage with local steps also gets a mixed plan for each native class that a worker has. Such a plan
+    comes first, because it excludes no GPU, and lets each GPU train in its fastest class.
     """
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
     pricing.parse_allowed_workers(request.options)
@@ -82,7 +83,7 @@ def _choose_plan(request: JobRequest) -> JobPlan:
             refusals.append(refusal)
     if not plans:
         raise refusals[0]
-    if any(plan.spec.training.has_local_steps for plan in plans):
+    if any(plan.spec.training.has_local_steps and plan.spec.parallelism.stages == 1 for plan in plans):
         staffed = _collect_classes(request.market.list_online("worker"))
         for main, second in product(classes, classes):
             if second.is_portable and not main.is_portable and main in staffed:
@@ -226,10 +227,18 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
         )
 
 
+def _plans_swarm(options: Options, compute_class: ComputeClass) -> bool:
+    """Return whether the job becomes a swarm. A pipeline does by default, because only local steps have strikes."""
+    is_default_pipeline = (
+        given_or(options.stages, 1) > 1 and options.local_steps is None and options.round_steps is None
+    )
+    return options.is_swarm or (is_default_pipeline and compute_class.tensor_parallel == 1)
+
+
 def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Machine) -> JobWorkload:
     """Return the workload before a job file exists, with this machine as the worker and as the verifier."""
     options = request.options
-    workload_type = SwarmWorkload if options.replicas > 1 else JobWorkload
+    workload_type = SwarmWorkload if _plans_swarm(options, compute_class) else JobWorkload
     workload = draft_workload(request, compute_class, machine)
     return workload_type(
         **vars(workload), verifier=machine, chain_seconds=request.market.chain_seconds, is_pool=bool(options.crowdfund)
@@ -254,13 +263,14 @@ def _draft_plans(
     worker = slowest_machine(workers, compute_class, num_skipped)
     # This workload decides the size of a microbatch.
     sizing_workload = replace(_make_workload(request, compute_class, worker), verifier=verifier.machine)
-    if sizing_workload.is_swarm:  # A microbatch must also keep the fastest GPU busy, so skip all slower workers.
+    is_swarm = _plans_swarm(request.options, compute_class)
+    if is_swarm:  # A microbatch must also keep the fastest GPU busy, so skip all slower workers.
         sizing_workload = replace(
             sizing_workload, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1)
         )
         # The portable class launches more kernels for a microbatch.
         sizing_workload = replace(sizing_workload, portable=classes[-1].is_portable)
-    if sizing_workload.is_swarm:
+    if is_swarm:
         write_spec = partial(swarm.write_spec, request, compute_class)
     else:
         write_spec = partial(solo.write_spec, request, compute_class)
@@ -275,7 +285,7 @@ def _draft_plans(
         )
 
     for draft in draft_specs(sizing_workload, request.options, write=write_spec, fit=fit):
-        add_rounds = swarm.add_rounds if sizing_workload.is_swarm else solo.add_rounds
+        add_rounds = swarm.add_rounds if is_swarm else solo.add_rounds
         spec = add_rounds(fit(draft), draft, request.options)
         if len(classes) > 1:
             spec = _add_portable_class(spec, classes[1], verifier.machine)
@@ -287,7 +297,7 @@ def _draft_plans(
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
         workload = replace(with_kept_layers(spec, fit(spec)), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifier=verifier, median_workers=medians)
-        if sizing_workload.is_swarm:
+        if is_swarm:
             plan = swarm.without_outliers(request, plan)
         yield plan
 

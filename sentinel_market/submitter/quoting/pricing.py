@@ -194,12 +194,13 @@ def choose_stake(plan: JobPlan, options: Options, market: MarketState) -> int:
     """Return the stake of a slot. By default it is the slot's pay, within the network's bounds.
 
     In a swarm, the default is at most a day's pay. Held pay deters false steps there, so stake only deters sabotage.
+    With local steps it is a day's pay of all stages, because one false stage can burn the pay of its whole replica.
     """
     spec = plan.spec
     steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
     if spec.round_kind.has_pay_periods:
         price = _choose_price(plan, options, market)
-        steps = min(steps, math.ceil(steps * _DAY / plan.seconds))
+        steps = min(steps, math.ceil(spec.num_replayed_stages * steps * _DAY / plan.seconds))
     else:
         # The lower median keeps a single false listing from raising the stake.
         price = worker_price(spec, plan.median_workers[:1] or plan.workers[-1:])

@@ -163,6 +163,7 @@ def quote_continuation(
     changes = dict(changes)
     # An inherited option is reset if it could contradict a changed option.
     is_swarm = changes.get("replicas", earlier.spec.parallelism.replicas) != 1
+    is_swarm |= earlier.spec.training.has_local_steps
     if is_swarm:
         changes = {"round_steps": None} | changes
     if is_swarm != earlier.spec.is_swarm:  # The two kinds of job count their audits differently.

@@ -43,9 +43,9 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"Every worker gets {show_amount(terms.price)} for a step, and stakes {show_amount(terms.stake)}.",
         ],
     }
-    if spec.training.has_local_steps:
+    if spec.training.has_local_steps and terms.replicas > 1:
         topics["Time"].append(
-            f"About {format_duration(plan.longest_seconds)} with only {spec.min_replicas} of them, "
+            f"About {format_duration(plan.longest_seconds)} with only {spec.min_replicas * terms.stages} of them, "
             f"and the deadline is in {format_duration(terms.deadline)}."
         )
     if spec.portable is not None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from statistics import median_high
 from typing import Final
 
-from sentinel_market.engine.config.spec import ComputeClass, GradientBits, TrainSpec
+from sentinel_market.engine.config.spec import ComputeClass, GradientBits, Optimizer, TrainSpec
 from sentinel_market.node.estimates.judges import judging_seconds
 from sentinel_market.node.estimates.machines import find_missed_round, find_worker_shortage, workload_on
 from sentinel_market.node.estimates.memory import list_memory_plans
@@ -38,8 +38,10 @@ Replicas learn less in long rounds, so these are tried only if transfers and mer
 """
 _MAX_PACE: Final = 2
 """By default, an update may have this many times the steps that the median worker does in a round."""
+_MIN_ROUND_STEPS: Final = {"adamw": 8, "muon": 128}
+"""The fewest steps in a default round of one replica. `lab.bench.restarts` measures what such rounds cost."""
 _ROUND_MARGIN: Final = 1.25
-"""A synchronous round lasts up to this many times the median worker's time.
+"""A synchronous round, or that of a single replica, lasts up to this many times the median worker's time.
 
 If a worker is missing, the others wait until that limit.
 """
@@ -59,7 +61,9 @@ _HOME_PC_BYTES: Final = 27 * 10**9
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
     """Return a spec whose local steps, batch size and bits suit the links."""
-    local_steps = request.options.local_steps or _choose_local_steps(request, workload, compute_class)
+    assert isinstance(workload, SwarmWorkload)
+    choose = _choose_local_steps if workload.parallelism.replicas > 1 else _choose_single_local_steps
+    local_steps = request.options.local_steps or choose(request, workload, compute_class)
     return _draft_spec(request, compute_class, replace(workload, local_steps=local_steps))
 
 
@@ -67,8 +71,8 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
     """Return the job file with the time of its rounds."""
     assert isinstance(workload, SwarmWorkload)
     training = spec.training
-    if not training.has_local_steps:
-        needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, steps=1)
+    if not training.has_local_steps or spec.parallelism.replicas == 1:  # Each worker should take all its steps.
+        needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, training.local_steps)
     else:
         needed = workload.update_seconds(training.batch_size, training.bits, training.local_steps / _MAX_PACE)
     shortest = _MIN_POOL_ROUND_SECONDS if workload.is_pool else _ROUND_SECONDS[0]
@@ -77,6 +81,15 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
     steps = workload.count_update_steps(training, seconds)
     rounds = plan_rounds(workload, spec, options, round_steps=steps, round_seconds=seconds)
     return make_job(workload, spec, options, rounds=rounds, num_audits=PERIODS_PER_SLOT)
+
+
+def choose_round_steps(steps: int, optimizer: Optimizer) -> int:
+    """Return the default local steps of a single replica, whose job has this many steps.
+
+    The job gets 20 rounds, because about five are replayed whole. It gets fewer if rounds would be so short that the
+    restarts of the inner optimizer raise the loss.
+    """
+    return min(steps, max(steps // MIN_SWARM_ROUNDS, _MIN_ROUND_STEPS[optimizer]))
 
 
 def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
@@ -140,20 +153,47 @@ def _find_home_batch_size(spec: TrainSpec) -> int:
     return bisect(range(1, spec.training.batch_size + 1), _HOME_PC_BYTES, key=needed_bytes)
 
 
-def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_class: ComputeClass) -> int:
+def _draft_job(request: JobRequest, compute_class: ComputeClass, workload: SwarmWorkload) -> JobSpec:
+    """Return the job for the workload's local steps, without measuring the lengths of the data again."""
+    return add_rounds(workload, _draft_spec(replace(request, lengths=None), compute_class, workload), request.options)
+
+
+def _list_round_times(options: Options) -> tuple[int, ...]:
+    return (options.round_seconds,) if options.round_seconds else (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS)
+
+
+def _choose_single_local_steps(request: JobRequest, workload: SwarmWorkload, compute_class: ComputeClass) -> int:
+    """Return `choose_round_steps`, or fewer if such a round would be needlessly long, or too long to replay."""
+    workload = replace(workload, local_steps=2)  # 2 is the shortest round of local steps.
+    training = _draft_job(request, compute_class, workload).training
+    max_steps = choose_round_steps(training.steps, training.optimizer)
+    with suppress(SpecError):  # The job allows no more local steps.
+        for seconds in _list_round_times(request.options):
+            steps = min(max_steps, workload.count_steps_within(training, seconds / _ROUND_MARGIN))
+            if steps <= workload.local_steps:
+                continue
+            longer = replace(workload, local_steps=steps)
+            job = _draft_job(request, compute_class, longer)
+            if not _can_replay(request, longer, job):
+                break
+            workload = longer
+            has_enough_steps = steps >= _MIN_ROUND_STEPS[training.optimizer]
+            if has_enough_steps and seconds >= MAX_ROUND_SECONDS and _hides_exchange(workload, job):
+                break
+    return workload.local_steps
+
+
+def _choose_local_steps(request: JobRequest, workload: SwarmWorkload, compute_class: ComputeClass) -> int:
     """Return the local steps of the fastest round time, or 1 if local steps gain too little.
 
     Longer rounds save records and transfers, but make each audit longer.
     """
-    assert isinstance(workload, SwarmWorkload)
     options = request.options
-    if workload.parallelism.stages > 1:  # `JobSpec` refuses local steps in a pipeline, but the drafts below do not.
-        return 1
 
     def draft(local_steps: int) -> tuple[JobSpec, float]:
         """Return a job and its seconds for each sequence."""
         fitted = replace(workload, local_steps=local_steps)
-        job = add_rounds(fitted, _draft_spec(replace(request, lengths=None), compute_class, fitted), options)
+        job = _draft_job(request, compute_class, fitted)
         return job, fitted.training_seconds(job) / (job.training.steps * job.training.batch_size)
 
     choices: dict[JobSpec, float] = {}
@@ -161,10 +201,7 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     with suppress(SpecError):  # The job allows no local steps, or no more of them.
         job, _ = draft(_MAX_PACE)
         allows_local_steps = True
-        round_times: tuple[int, ...] = (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS)
-        if options.round_seconds:
-            round_times = (options.round_seconds,)
-        for seconds in round_times:
+        for seconds in _list_round_times(options):
             fitted = replace(workload, local_steps=job.training.local_steps)
             max_steps = job.training.steps // (MIN_SWARM_ROUNDS * options.replicas)
             steps = min(max_steps, fitted.count_steps_within(job.training, seconds))
@@ -181,8 +218,8 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
 
     if not allows_local_steps and options.optimizer != "muon":
         return 1
-    # Muon and 1 bit need local steps, however short the job and fast the links.
-    if workload.inner_optimizer != "muon" and options.bits != 1:
+    # Muon, 1 bit and a pipeline's strikes need local steps, however short the job and fast the links.
+    if workload.inner_optimizer != "muon" and options.bits != 1 and workload.parallelism.stages == 1:
         job, sequence_seconds = draft(1)
         is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1

@@ -100,10 +100,10 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     size_that_fills = math.ceil((workload.parallelism.stages - 1) * group * workload.microbatch_size / OVERHEAD_SHARE)
     largest_size = min(MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, given_steps))
     batch_size = max(1, batch_size, min(size_that_hides_upload, largest_size))
-    if workload.is_swarm:
+    if workload.parallelism.replicas > 1:
         usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
-        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size, workload.max_batch_size)
-    return max(batch_size, min(size_that_fills, largest_size))
+        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size)
+    return max(min(batch_size, workload.max_batch_size), min(size_that_fills, largest_size))
 
 
 def _divide_batch(batch_size: int, workload: Workload) -> int:
@@ -130,9 +130,7 @@ def choose_optimizer(model: ModelSection, options: TrainOptions) -> Optimizer:
 
 def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
     """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
-    # By default, a pipeline trains as it would on a network, where it takes no local steps.
-    is_default_pipeline = workload.parallelism.stages > 1 and options.optimizer is None
-    if workload.inner_optimizer != "muon" or is_default_pipeline:
+    if workload.inner_optimizer != "muon":
         return 1
     draft = plan_training(replace(workload, local_steps=2), data, options)  # 2 is the shortest round of local steps.
     step_tokens = draft.batch_size * workload.model.seq_len

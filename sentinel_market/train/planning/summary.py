@@ -130,7 +130,7 @@ def _describe_schedule(spec: TrainSpec) -> str:
 
 def _describe_merges(spec: TrainSpec) -> str:
     training = spec.training
-    if not spec.is_swarm:
+    if spec.parallelism.replicas == 1:
         return f"It trains in rounds of up to {training.local_steps:,} steps, and evaluates and saves between them."
     num_replicas = min(spec.parallelism.replicas, training.steps)  # A short job may not use all replicas.
     share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"

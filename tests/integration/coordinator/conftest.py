@@ -14,16 +14,7 @@ from tests.integration.coordinator.support import Parties, Server
 @pytest.fixture(scope="module")
 def parties(localnet: LocalNet) -> Parties:
     """Each file has its own contracts, because every new coordinator indexes all their history."""
-    net = localnet.deploy(acceptance_period=3600, grace_period=3600, slashable_period=7200)
-    stake = 60 * net.reader.deployment.min_stake
-    return Parties(
-        net=net,
-        submitter=net.party(),
-        verifier=net.verifier(),
-        judge=net.verifier(),
-        workers=(net.party(stake), net.party(stake), net.party(stake)),
-        outsider=net.party(),
-    )
+    return Parties.create(localnet)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from typing import Any
 
 import httpx
 
+from sentinel_market.coordinator.services.relay import RelayService
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import StartSection
 from sentinel_market.network.transport.api import sign_access_token
@@ -33,13 +34,13 @@ from sentinel_market.protocol.messages import (
     ValidationLossMessage,
     sign_message,
 )
-from sentinel_market.protocol.rounds import make_run_id
+from sentinel_market.protocol.rounds import make_run_id, plan_round
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import accept_job, make_report, release_all
-from testbed.localnet import Party, TestNetwork
+from testbed.localnet import LocalNet, Party, TestNetwork
 from testbed.small_job import DIGEST, make_spec, make_terms
 
 _REPLAY_KEY = derive_replay_key("7" * 64)
@@ -57,6 +58,19 @@ class Parties:
     judge: Party
     workers: tuple[Party, Party, Party]
     outsider: Party
+
+    @classmethod
+    def create(cls, localnet: LocalNet) -> Parties:
+        net = localnet.deploy(acceptance_period=3600, grace_period=3600, slashable_period=7200)
+        stake = 60 * net.reader.deployment.min_stake
+        return cls(
+            net=net,
+            submitter=net.party(),
+            verifier=net.verifier(),
+            judge=net.verifier(),
+            workers=(net.party(stake), net.party(stake), net.party(stake)),
+            outsider=net.party(),
+        )
 
     def post_job(
         self,
@@ -238,6 +252,10 @@ class Server:
             writer.write(content)
             writer.commit()
 
+    def restart(self) -> None:
+        self.running.stop()
+        self.running.start()
+
     def lose_storage(self) -> None:
         self.running.lose_storage()
 
@@ -245,6 +263,36 @@ class Server:
         for client in self._clients.values():
             client.close()
         self.running.stop()
+
+
+class Pipelines:
+    """A job in its first round. Worker N has slot N, and the roster has the slots in order.
+
+    Attributes:
+        run: The run of the first replica in the current round.
+    """
+
+    def __init__(self, parties: Parties, server: Server, *, workers: Sequence[Party] = (), **shape: Any) -> None:
+        self.server = server
+        model = replace(make_spec().model, num_layers=3)
+        self.job = parties.post_job(**{"model": model, "stages": 3, "replicas": 2, "local_steps": 4} | shape)
+        self.workers = workers or parties.workers
+        self.leases = [self.job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
+        self.clients = [server.client(worker) for worker in self.workers]
+        server.client(parties.submitter).put_job_file(self.job.id, self.job.spec.to_bytes())
+        self.close_round()
+
+    @property
+    def relay(self) -> RelayService:
+        return self.server.running.app.state.coordinator.relay
+
+    def close_round(self) -> None:
+        """Send a record without work."""
+        spec = self.job.spec
+        roster = self.leases + [GAP] * (spec.num_slots - len(self.leases))
+        record = replace(self.job.build_record(roster=roster), cursors=(0,) * spec.parallelism.replicas)
+        self.job.send_record(record)
+        self.run = plan_round(self.job.id, spec, record, record.digest()).replicas[0].run
 
 
 def tensor_file(*names: str) -> bytes:

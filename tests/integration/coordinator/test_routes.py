@@ -33,6 +33,7 @@ from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, FaucetRequest, sign_access_token
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import sign_message
+from sentinel_market.protocol.relay import TensorKey
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.blobs import digest_blob
@@ -40,7 +41,7 @@ from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import encode_calldata
 from testbed.localnet import Party, new_key
 from testbed.small_job import DATA, make_listing
-from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, make_finding
+from tests.integration.coordinator.support import Parties, Pipelines, PostedJob, Server, get_status, make_finding
 from tests.support.open_runs import open_pool
 
 pytestmark = pytest.mark.chain
@@ -57,12 +58,16 @@ class Audience(enum.Enum):
     BLOB_READERS = enum.auto()
     SIZE_READERS = enum.auto()
     PARTIES = enum.auto()
+    TENSOR_SENDERS = enum.auto()
+    TENSOR_READERS = enum.auto()
 
 
 READER = {Audience.FEED_READERS, Audience.STATUS_READERS}
 PARTY = READER | {Audience.BLOB_READERS, Audience.SIZE_READERS, Audience.PARTIES}
 STAKER = {Audience.MACHINES, Audience.WORKERS, Audience.STATUS_AUTHORS, Audience.STATUS_READERS}
 VERIFIER = {Audience.MACHINES, Audience.JUDGES}
+JOBS_VERIFIER = PARTY | VERIFIER | {Audience.STATUS_AUTHORS, Audience.TENSOR_READERS}
+TENSOR_PATH = "/jobs/{job}/relay/{run}/{cursor}/{stage}/{direction}/{microbatch}"
 
 
 @dataclass(frozen=True)
@@ -82,6 +87,9 @@ ROUTES = {
     ("GET", "/jobs/{job}/feed"): RouteSpec(Audience.FEED_READERS),
     ("POST", "/jobs/{job}/feed"): RouteSpec(Audience.PARTIES, 204),
     ("GET", "/jobs/{job}/feed/{digest}"): RouteSpec(Audience.PARTIES),
+    ("PUT", TENSOR_PATH): RouteSpec(Audience.TENSOR_SENDERS, 204),
+    ("GET", TENSOR_PATH): RouteSpec(Audience.TENSOR_READERS),
+    ("GET", "/jobs/{job}/relay/{run}/{cursor}"): RouteSpec(Audience.TENSOR_READERS),
     ("PUT", "/jobs/{job}/file"): RouteSpec(Audience.PARTIES, 204),
     ("PUT", "/jobs/{job}/status"): RouteSpec(Audience.STATUS_AUTHORS),
     ("GET", "/jobs/{job}/statuses"): RouteSpec(Audience.STATUS_READERS),
@@ -138,18 +146,21 @@ CHECKS = [
 
 @dataclass(frozen=True, kw_only=True)
 class PreparedJob:
-    """A job with data, a worker, one that has left, and one that was dropped."""
+    """A job with data, a worker, one that has left, and one that was dropped. The relay has a job of its own."""
 
     server: Server
     job: PostedJob
     dropped: LeaseId
     parameters: dict[str, str]
+    relay_parameters: dict[str, str]
     message_digest: str
     bodies: dict[str, bytes]
 
     def get_parameters(self, path: str) -> dict[str, str]:
         """Return a real value for each parameter of a path."""
         parameters = self.parameters | ({"digest": self.message_digest} if "/feed/" in path else {})
+        if "/relay/" in path:
+            parameters = self.relay_parameters
         return {name: value for name, value in parameters.items() if f"{{{name}}}" in path}
 
     def get_body(self, path: str, account: str) -> bytes:
@@ -189,7 +200,12 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
         "number": str(job.read().number),
         "pool": str(open_pool(parties.net, parties.outsider, parties.verifier)),
     }
+    pipelines = Pipelines(parties, server, workers=(worker, worker), stages=2)
+    key = TensorKey(pipelines.run, 0, 0, "forward", 0)
+    server.client(worker).put_tensor(pipelines.job.id, key, b"tensor")
+    relay_parameters = {"job": pipelines.job.id} | {name: str(value) for name, value in key._asdict().items()}
     bodies = {
+        TENSOR_PATH: b"tensor",
         "/jobs/{job}/blobs/{digest}": DATA,
         "/jobs/{job}/uploads/{digest}": DATA,
         "/jobs/{job}/feed": sign_message(parties.verifier.key, job.validation()).envelope.to_bytes(),
@@ -198,7 +214,13 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
         "/faucet": FaucetRequest(account=new_key().address, hot_key=new_key().address).to_bytes(),
     }
     yield PreparedJob(
-        server=server, job=job, dropped=accused, parameters=parameters, message_digest=finding.digest, bodies=bodies
+        server=server,
+        job=job,
+        dropped=accused,
+        parameters=parameters,
+        relay_parameters=relay_parameters,
+        message_digest=finding.digest,
+        bodies=bodies,
     )
     server.close()
 
@@ -322,12 +344,12 @@ def test_every_route_against_every_role(parties: Parties, prepared: PreparedJob)
         "expired token": (token(verifier.key, verifier.account, TOKEN_SECONDS + 60), set(), 401),
         "token for another chain": (token(verifier.key, verifier.account, chain_id=5), set()),
         "token for other contracts": (token(verifier.key, verifier.account, court=stranger.address), set()),
-        "worker": (token(worker.key, worker.account), PARTY | STAKER),
-        "verifier": (token(verifier.key, verifier.account), PARTY | VERIFIER | {Audience.STATUS_AUTHORS}),
-        "verifier's account": (
-            token(verifier.cold_key, verifier.account),
-            PARTY | VERIFIER | {Audience.STATUS_AUTHORS},
+        "worker": (
+            token(worker.key, worker.account),
+            PARTY | STAKER | {Audience.TENSOR_SENDERS, Audience.TENSOR_READERS},
         ),
+        "verifier": (token(verifier.key, verifier.account), JOBS_VERIFIER),
+        "verifier's account": (token(verifier.cold_key, verifier.account), JOBS_VERIFIER),
         "submitter": (token(parties.submitter.key, parties.submitter.account), PARTY),
     }
     after_a_report = {  # It names the data as its evidence. `test_delivery.py` has the other kinds of blobs.

@@ -9,10 +9,11 @@ import pytest
 from sentinel_market.coordinator.services import chain_cache
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.relay import TensorKey
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from testbed.jobs_on_chain import settle
-from tests.integration.coordinator.support import Parties, Server, get_status, tensor_file
+from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status, tensor_file
 
 pytestmark = pytest.mark.chain
 DAY = 86_400
@@ -71,6 +72,13 @@ def test_a_worker_gets_the_input_of_a_stage_that_it_has_just_claimed(parties: Pa
     job.claim(receiver, 1)
 
     assert_succeeds_when_repeated(lambda: server.client(receiver).get_blob(job.id, activation, max_bytes=999))
+
+
+def test_the_relay_takes_a_run_whose_record_the_cache_has_missed(parties: Parties, server: Server) -> None:
+    pipelines = Pipelines(parties, server)
+    for _ in range(2):
+        pipelines.clients[0].put_tensor(pipelines.job.id, TensorKey(pipelines.run, 0, 0, "forward", 0), b"tensor")
+        pipelines.close_round()
 
 
 def test_a_job_is_not_gone_if_a_decision_on_its_pay_has_just_extended_its_retention(

@@ -183,5 +183,5 @@ def test_the_page_counts_the_left_out_steps_of_recorded_rounds_once(parties: Par
 
     view = get_json(server, f"jobs/{swarm.job.read().number}")
 
-    assert view["doubts"] == [f"The loss check left {LOCAL_STEPS} recorded steps out of the model."]
+    assert view["doubts"] == [f"The verifier left {LOCAL_STEPS} recorded steps out of the model."]
     assert view["swarm_rounds"][0]["outcomes"] == {"0": "merged", "1": "left_out"}

@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from sentinel_market.coordinator.storage.relay import RelayStore
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import MAX_IDLE_SECONDS, LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import CASES_TOPIC, ROUNDS_TOPIC, Finding, ReportMessage, sign_message
+from sentinel_market.protocol.relay import KEEP_TENSOR_SECONDS, TensorKey, max_tensor_bytes
 from sentinel_market.protocol.settlement import Outcome, Settlement, StepTotals
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from testbed.in_memory import JOB, MIN_HOLD_SECONDS
+from testbed import small_job
+from testbed.coordinator import RunningCoordinator
+from testbed.in_memory import JOB, MIN_HOLD_SECONDS, ManualClock, MemoryCoordinator, Storage
 from testbed.jobs_on_chain import make_acceptance, make_record
 from testbed.localnet import LocalNet
 from testbed.market import make_spec, run_market
 from testbed.scripted_job import FIRST, ScriptedJob
+from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status
 from tests.support.twin_chains import (
     DEPOSIT,
     GRACE_SECONDS,
@@ -72,6 +79,27 @@ def twins(localnet: LocalNet) -> Iterator[TwinChains]:
     with open_twins(localnet) as both:
         yield both
         both.compare_all()
+
+
+@pytest.fixture(params=["real", "in memory"])
+def relayed(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SimpleNamespace]:
+    """The clients of a pipeline's two stages. The relay has little memory, so that a quota is two steps."""
+    shape = {"stages": 2, "replicas": 16, "steps": 64, "local_steps": 4, "batch_size": 2, "microbatch_size": 1}
+    spec, clock = small_job.make_spec(**shape), ManualClock()
+    max_bytes = 32 * max_tensor_bytes(spec)
+    if request.param == "in memory":
+        storage = Storage(spec, clock)
+        storage.restart_relay(max_bytes)
+        clients = [MemoryCoordinator(storage, key) for key in ("first", "second")]
+        controls = {"store": storage.relay, "restart": storage.restart_relay, "wait": clock.advance}
+        yield SimpleNamespace(id=JOB, spec=spec, run=JOB, clients=clients, **controls)
+        return
+    parties = Parties.create(request.getfixturevalue("localnet"))
+    with closing(Server(parties, RunningCoordinator(parties.net.network, tmp_path))) as server:
+        pipelines = Pipelines(parties, server, workers=parties.workers[:2], **shape)
+        pipelines.relay.store = RelayStore(clock.now, max_bytes=max_bytes)
+        controls = {"store": pipelines.relay.store, "restart": server.restart, "wait": clock.advance}
+        yield SimpleNamespace(id=pipelines.job.id, spec=spec, run=pipelines.run, clients=pipelines.clients, **controls)
 
 
 def send(posted: SimpleNamespace, record: RoundRecord) -> str | None:
@@ -308,3 +336,50 @@ def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     posted.lose_storage()
     assert client.read_feed(job_id).feed_id != page.feed_id
     assert not client.has_blob(job_id, digest)
+
+
+def test_a_tensor_is_put_once_and_lost_in_a_restart(relayed: SimpleNamespace) -> None:
+    (sender, receiver), job_id = relayed.clients, relayed.id
+    key = TensorKey(relayed.run, 0, 0, "forward", 1)
+    assert receiver.get_tensor(job_id, key, max_bytes=6) is None
+    statuses = [get_status(sender.put_tensor, job_id, key, data) for data in (b"tensor", b"tensor", b"other")]
+    assert statuses == [200, 200, 409]
+    assert receiver.get_tensor(job_id, key, max_bytes=6) == b"tensor"
+    with pytest.raises(MalformedError):
+        receiver.get_tensor(job_id, key, max_bytes=5)
+
+    relayed.wait(7.5)
+    digests = sender.get_relay_digests(job_id, key.run, 0)
+    assert [digests.find(0, "forward", microbatch) for microbatch in (0, 1)] == [None, digest_blob(b"tensor")]
+    assert digests.uptime == 7
+    assert not sender.get_relay_digests(job_id, key.run, 1).digests
+
+    relayed.restart()
+    assert receiver.get_tensor(job_id, key, max_bytes=6) is None
+    assert not sender.get_relay_digests(job_id, key.run, 0).digests
+    sender.put_tensor(job_id, key, b"tensor")
+    assert receiver.get_tensor(job_id, key, max_bytes=6) == b"tensor"
+
+
+def test_the_relay_refuses_what_no_step_sends(relayed: SimpleNamespace) -> None:
+    sender, key = relayed.clients[0], TensorKey(relayed.run, 0, 0, "forward", 0)
+    for change in ({"stage": 1}, {"stage": 2, "direction": "backward"}, {"direction": "backward"}, {"microbatch": 2}):
+        wrong = key._replace(**change)
+        assert get_status(sender.put_tensor, relayed.id, wrong, b"tensor") == 422
+        assert get_status(partial(sender.get_tensor, max_bytes=6), relayed.id, wrong) == 422
+    assert get_status(sender.put_tensor, relayed.id, key, bytes(max_tensor_bytes(relayed.spec) + 1)) == 413
+
+
+def test_a_full_quota_has_room_again_once_a_step_has_expired(relayed: SimpleNamespace) -> None:
+    (sender, receiver), job_id, data = relayed.clients, relayed.id, bytes(max_tensor_bytes(relayed.spec))
+    keys = [TensorKey(relayed.run, index // 2, 0, "forward", index % 2) for index in range(5)]
+    assert [get_status(sender.put_tensor, job_id, key, data) for key in [*keys, keys[0]]] == [200] * 4 + [429, 200]
+    receiver.put_tensor(job_id, TensorKey(relayed.run, 0, 1, "backward", 0), data)
+
+    for worker in (FIRST, SECOND):
+        relayed.store.note_step(job_id, relayed.run, 0, worker, num_stages=2)
+    relayed.wait(KEEP_TENSOR_SECONDS)
+    sender.put_tensor(job_id, keys[4], data)
+    assert [get_status(sender.put_tensor, job_id, keys[0], again) for again in (data, b"other")] == [200, 409]
+    assert [receiver.get_tensor(job_id, key, max_bytes=len(data)) for key in keys] == [None] * 2 + [data] * 3
+    assert receiver.get_relay_digests(job_id, relayed.run, 0).find(0, "forward", 0) == digest_blob(data)

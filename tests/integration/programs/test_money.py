@@ -26,7 +26,7 @@ GAS_PRICE = 3 * UNIT // 100
 """The worth of a million gas."""
 
 
-def test_a_job_that_closes_after_the_claims_frees_the_stake_at_once(market: Market, model: ModelSection) -> None:
+def test_a_job_that_closes_after_the_claims_frees_the_stake_at_its_end(market: Market, model: ModelSection) -> None:
     """It takes the worker's whole stake. Its verifier is away, so no last record ends it before the grace period."""
     verifier, worker = market.start_verifier(), market.start_worker().party
     spec, stake = make_spec(model, stages=2), 5 * STAKE
@@ -38,8 +38,11 @@ def test_a_job_that_closes_after_the_claims_frees_the_stake_at_once(market: Mark
 
     market.submitter.chain.market.close_job(job_id)
 
-    market.wait_until(lambda: market.chain.vault.get_account(worker.account).free_stake == stake, timeout=100)
+    market.wait_until(lambda: not market.job(job_id).holders, timeout=100)
     assert not market.job(job_id).has_ended
+    assert market.chain.vault.get_account(worker.account).free_stake == 0
+    market.net.advance_time(market.chain.deployment.grace_period)
+    assert market.chain.vault.get_account(worker.account).free_stake == stake
 
 
 def wait_for_drop(market: Market, job_id: str, lease: LeaseId) -> None:

@@ -30,6 +30,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobHandle, JobRefusedError, Options, Quote
 from sentinel_market.submitter.quoting.quote import EarlierJob
@@ -707,6 +708,39 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     sentinel("model", "verify", "again", "--chain")
     stages = [sam.client.read_checkpoint(name).blobs[0] for name in ("model", "continued")]
     assert stages[0] == stages[1]
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_one_replica_with_local_steps_is_a_swarm_with_the_bits_of_its_local_run(sam: Submitter) -> None:
+    shape = {"local_steps": 4, "steps": 14}
+    quote = sam.quote(Options(**shape, round_seconds=300))
+    sam.market.start_verifier(sam.verifier)
+    sam.market.start_worker(sam.worker)
+    reports = list(sam.post(quote).follow(interval=0.5))
+    record = sam.client.job(1).result("model")
+
+    plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
+    with closing(LocalRun(replace(plan, spec=record.spec), Path("local"))) as run:
+        list(run.train())
+        assert record.end == run.write_result().end
+    assert (reports[-1].step, reports[-1].notes) == (14, ())
+
+    receipt = read_receipt(Path("model"))
+    assert [work.steps for item in receipt.records for work in item.work] == [4, 4, 4, 2]
+    assert receipt.statement.payroll.steps == StepTotals(released=14)
+    assert receipt.audits.proven == receipt.audits.owed > 0
+    sentinel("model", "verify", "model", "--chain")
+
+    def read_page() -> dict[str, Any]:
+        return httpx.get(f"{sam.coordinator.url}/api/jobs/1", trust_env=False).json()
+
+    sam.market.wait_until(lambda: len(read_page().get("training_curve", ())) == 4)
+    page = read_page()
+    assert page["is_swarm"]
+    assert [steps for steps, _ in page["training_curve"]] == [4, 8, 12, 14]
+    assert [item["recorded_steps"]["0"] for item in page["swarm_rounds"]] == [4, 4, 4, 2]
 
 
 @pytest.mark.soak

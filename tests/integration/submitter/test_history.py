@@ -191,6 +191,21 @@ def test_a_report_brings_its_finding_before_any_record(script: ScriptedJob) -> N
     assert [steps.steps for steps in script.history.unaudited] == [((0, 1), (0, 2))]
 
 
+def test_a_strike_out_is_described_and_its_steps_cast_no_doubt_on_the_model(market: Market, base: ModelSection) -> None:
+    script = ScriptedJob(market, base, replicas=2, local_steps=4)
+    record = script.record(3, dropped=(script.lease,), last=True)
+    script.explain(record, drops=(Reason(cause=Cause.STRUCK),), left_out=(0,), struck=(0,))
+    script.report("it lied")
+
+    script.history.refresh()
+    notes = describe_incidents(script.history, {script.worker.account: "mallory"})
+    assert "Record 3: The EMA check struck out mallory, and stopped its pipeline." in notes
+    assert "Record 3: The stopped pipeline's 3 steps will stay out of the model." in notes
+    assert "Job 1: The verifier left 3 recorded steps out of the model." in notes
+    assert script.history.findings
+    assert script.history.unaudited == []
+
+
 def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: ScriptedJob, tmp_path: Path) -> None:
     history = script.history
     for cursor in range(4):

@@ -268,10 +268,8 @@ def test_cheap_weights_are_not_the_best_checkpoint_although_their_loss_is_lowest
     assert handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == best_steps
 
 
-@pytest.mark.parametrize(("options", "patience"), [(SWARM, 86_400), ({"steps": 4}, 3600)], ids=["swarm", "single"])
-def test_nobody_waits_for_a_settlement_that_will_not_come(
-    sam: Submitter, options: dict[str, Any], patience: int
-) -> None:
+@pytest.mark.parametrize("options", [SWARM, {"steps": 4}], ids=["swarm", "single"])
+def test_nobody_waits_for_a_settlement_that_will_not_come(sam: Submitter, options: dict[str, Any]) -> None:
     job = EndedJob(sam, sam.post(sam.quote(Options(**options))))
     job.settle(PASSED, steps=3)
 
@@ -282,7 +280,7 @@ def test_nobody_waits_for_a_settlement_that_will_not_come(
     sam.market.net.advance_time(600)
     assert_gives_up("out of contact")
 
-    sam.market.net.advance_time(patience - 1200)
+    sam.market.net.advance_time(86_400 - 1200)
     job.set_status("working")
     assert len(list(job.follow())) == 5
     sam.market.net.advance_time(1200)

@@ -419,3 +419,34 @@ def test_importing_the_detector_loads_nothing_but_torch() -> None:
     program = "import sys, torch; old = set(sys.modules); import sentinel_detector; print(*set(sys.modules) - old)"
     modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert {module.partition(".")[0] for module in modules} - sys.stdlib_module_names == {"sentinel_detector"}
+
+
+def test_a_trusted_outlier_is_learned_and_is_no_strike() -> None:
+    detector = warm_up()
+    results = [send(detector, 100 * honest(), "bob", is_trusted=True) for _ in range(WARMUP)]
+    assert {(result.status, result.strikes) for result in results} == {("passed", 0)}
+    assert detector.state_dict()["baselines"][1, "forward"]["count"] == 2 * WARMUP
+    assert send(detector, 100 * honest()).status == "passed"
+
+
+def test_rebuilt_baselines_follow_a_change_and_have_thresholds_at_once() -> None:
+    detector = warm_up()
+    source = Detector()
+    for _ in range(2):
+        send(source, 100 * honest())
+    learned = get_learned(source)
+    assert send(detector, 100 * honest()).is_flagged
+
+    detector.rebuild_baselines(source)
+
+    assert send(detector, -100 * honest()).is_flagged
+    assert send(detector, 100 * honest()).status == "passed"
+    assert get_learned(source) == learned
+
+
+@pytest.mark.parametrize("usual", [0.1, -0.8])
+def test_a_relative_minimum_of_the_range_scales_with_the_usual_value(usual: float) -> None:
+    metric = Metric(name="mean", statistic=lambda sample: sample.rows.mean(), min_iqr=0, min_relative_iqr=0.1)
+    detector = Detector(metrics=[metric], warmup=WARMUP)
+    *_, result = (send(detector, torch.full(SHAPE, usual)) for _ in range(WARMUP + 1))
+    assert result.thresholds["mean"] == pytest.approx((usual - 0.4 * abs(usual), usual + 0.4 * abs(usual)))

@@ -8,14 +8,13 @@ import pytest
 
 from lab.attacks.cheat import Cheat
 from lab.attacks.lazy import SHORTCUTS
-from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
+from lab.attacks.updates import ATTACKS
 from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
 from lab.bench.cheats import CHEATS, CONTROLS, measure_pay
 from lab.bench.skipping import STRATEGIES, measure_earnings
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.periods import add_update
 from testbed.workloads import Workload, sampling_spec, tiny_workload
 from tests.unit.support import corpus, make_config
@@ -53,16 +52,6 @@ def test_the_smallest_attack_changes_one_bit_that_is_sent(precision: Precision) 
     honest, false = (job.preview_step(attack, job.cheats)[1].update.outputs[0] for attack in (None, "one bit flipped"))
     first, second = (present_tensors(output)["input_gradient"].float().numpy().tobytes() for output in (honest, false))
     assert (int.from_bytes(first) ^ int.from_bytes(second)).bit_count() == 1
-
-
-def test_a_cheat_that_reads_the_ema_check_is_not_flagged_but_fails_an_audit() -> None:
-    job = AttackedJob(tiny_workload(100, num_layers=2), 2, [Cheat(0, "activation")])
-    for _ in range(12):
-        job.train_step()
-    for attack, is_flagged in (("sign flip", True), (ADAPTIVE_ATTACK, False)):
-        first_stage = job.preview_step(attack, job.cheats)[0].update
-        assert bool(run_ema_check(job.baselines, [replace(first_stage, gradient=None)]).flags) == is_flagged
-    assert job.audit_attack(ADAPTIVE_ATTACK, job.preview_step(None)) == "caught"
 
 
 @pytest.mark.parametrize("spec", [LONG_JOB, SHORT_JOB], ids=["long job", "short job"])

@@ -13,7 +13,6 @@ from lab import bench
 FOLDER = Path(bench.__file__).parent
 SHARED_MODULES = {
     "__init__",
-    "local_rounds",
     "mesh",
     "paper_figure",
     "paper_jobs",

@@ -2,52 +2,74 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
+import torch
 
 from lab.attacks.swarm import SwarmCheat
-from lab.bench.paper import describe_checks, print_results, start_run, train_side_by_side
+from lab.attacks.updates import PAPER_ATTACKS
+from lab.bench.paper import describe_cheats, describe_run, run_case
 from lab.bench.paper_figure import draw_losses
-from lab.bench.paper_jobs import Setup, VerifiedRun
-from testbed.scripted_job import overflow
+from lab.bench.paper_jobs import Setup, train_clean
+from sentinel_market.protocol.market import LeaseId
 
-pytestmark = pytest.mark.slow
-
-SETUP = Setup(stages=2, replicas=3, rounds=20)
+SETUP = Setup(stages=2, replicas=3, rounds=8)
 
 
-@pytest.mark.soak
-def test_the_ema_check_finds_the_cheats_and_without_it_the_verifier_changes_nothing(tmp_path: Path) -> None:
-    runs = {case: start_run(case, SETUP, tmp_path) for case in ("clean", "undefended", "ema", "control")}
-    train_side_by_side(runs, seconds=float("inf"))
+def test_of_twelve_cheats_four_falsify_updates_and_the_others_begin_in_each_step_of_a_round() -> None:
+    setup = Setup()
+    cheats = setup.place_cheats().values()
+    starts = [divmod(cheat.num_honest, setup.local_steps) for cheat in cheats if cheat.kind != "gradient"]
 
-    defended = runs["ema"]
-    assert isinstance(defended, VerifiedRun)
-    checks = describe_checks(defended)
-    assert (checks["cheats convicted"], checks["found by"]) == ("2 of 2", "EMA check 2")
-    assert checks["honest accused or dropped"] == 0
-    assert runs["control"].losses == pytest.approx(runs["undefended"].losses, abs=1e-5)
-    assert runs["control"].merged_lies == runs["undefended"].merged_lies == 30
-    assert "2 of 2 are caught" in draw_losses(clean=runs["clean"], undefended=runs["undefended"], defended=defended)
+    assert [cheat.num_honest for cheat in cheats if cheat.kind == "gradient"] == [setup.honest_rounds] * 4
+    assert sorted(starts) == [(setup.honest_rounds, step) for step in range(setup.local_steps)]
 
 
-def test_jobs_that_run_out_of_time_still_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    runs = {case: start_run(case, SETUP, tmp_path) for case in ("clean", "ema")}
-    train_side_by_side(runs, seconds=0)
-    print_results(runs)
+def test_a_repeated_pass_brings_the_first_lie_no_closer() -> None:
+    cheat = SwarmCheat(attack="sign flip", kind="activation", num_honest=1)
 
-    assert [run.rounds for run in runs.values()] == [1, 1]
-    assert "0 of 2" in capsys.readouterr().out
+    assert [cheat.falsify(torch.tensor(value)).item() for value in (1, 1, 2, 2, 3)] == [1, 1, -2, -2, -3]
 
 
-def test_a_job_that_diverges_does_not_stop_the_others(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.slow
+def test_without_cheats_the_verified_job_has_the_losses_of_the_clean_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(SwarmCheat, "falsify", lambda _cheat, _cursor, tensor: overflow(tensor))
-    runs = {case: start_run(case, Setup(stages=2, replicas=3, rounds=2), tmp_path) for case in ("clean", "undefended")}
-    train_side_by_side(runs, seconds=float("inf"))
-    print_results(runs)
+    monkeypatch.setattr(Setup, "place_cheats", lambda _: {})
+    setup = Setup(stages=2, replicas=2, rounds=2, local_steps=2)
 
-    assert runs["clean"].is_done
-    assert "diverged" in capsys.readouterr().out
+    assert run_case("checks", setup, tmp_path).losses == pytest.approx(train_clean(setup, setup.steps), abs=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_strikes_stop_the_cheats_and_without_the_checks_all_lies_are_merged(tmp_path: Path) -> None:
+    defended, control = (run_case(case, SETUP, tmp_path) for case in ("checks", "control"))
+    clean = train_clean(SETUP, defended.merged_steps)
+
+    results = describe_run(defended, clean)
+    assert (results["cheats convicted"], results["honest accused"]) == ("2 of 2", 0)
+    assert [row["causes of its drops"] for row in describe_cheats(defended)] == ["struck", "struck"]
+    assert defended.merged_steps <= SETUP.steps - 2 * SETUP.local_steps
+    assert control.merged_lies.total() == control.lies.total() == 2 * (SETUP.rounds - SETUP.honest_rounds)
+    assert not control.job.reported
+    assert "2 of 2 are caught" in draw_losses(clean=clean, undefended=control, defended=defended)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factor", [1e25, math.inf], ids=["in a neighbour's optimizer", "in the cheat's own pass"])
+def test_a_lie_that_overflows_ends_only_the_round_of_its_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float
+) -> None:
+    cheat = SwarmCheat(attack="overflow", kind="input_gradient", num_honest=1)
+    factors = iter([factor])
+    monkeypatch.setitem(PAPER_ATTACKS, "overflow", lambda tensor, _: next(factors, 1) * tensor)
+    monkeypatch.setattr(Setup, "place_cheats", lambda _: {LeaseId(1, 1): cheat})
+
+    run = run_case("control", Setup(stages=2, replicas=2, rounds=2, local_steps=4), tmp_path)
+
+    first_round = next(record for record in run.job.records if record.work)
+    assert first_round.cursors == ((1, 4) if factor == math.inf else (2, 4))
+    assert first_round.dropped == (LeaseId(1 if factor == math.inf else 0, 1),)

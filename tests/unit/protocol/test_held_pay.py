@@ -63,9 +63,9 @@ def test_late_pay_has_its_reason(replicas: int, statuses: Any, changes: Any, rea
     assert to_printable(wait.text) == wait.text  # It fits the coordinator's view of an account.
 
 
-@pytest.mark.parametrize(("replicas", "limit"), [(1, HOUR), (2, 6 * DAY)])
-def test_the_chain_alone_shows_that_pay_is_overdue(replicas: int, limit: int) -> None:
-    job = accepted_job(replicas=replicas, time=HELD.held_since + limit + 1, ends_at=10**7)
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_the_chain_alone_shows_that_pay_is_overdue(replicas: int) -> None:
+    job = accepted_job(replicas=replicas, time=HELD.held_since + 6 * DAY + 1, ends_at=10**7)
     assert is_overdue(job, HELD)
     assert explain_held_pay(job, HELD).is_late
     assert not is_overdue(replace(job, time=job.time - 1), HELD)

@@ -35,7 +35,11 @@ WORKER = short_address(worker_address(0))
 
 
 def describe(job: Job, *statuses: SeenStatus, step_seconds: float = 0) -> str:
-    return describe_wait(job, statuses, contact_seconds=CONTACT_SECONDS, step_seconds=step_seconds) or ""
+    is_swarm = job.terms.replicas > 1
+    return (
+        describe_wait(job, statuses, contact_seconds=CONTACT_SECONDS, step_seconds=step_seconds, is_swarm=is_swarm)
+        or ""
+    )
 
 
 def awaiting(seconds: int, worker: LeaseId = FIRST) -> SeenStatus:

@@ -34,4 +34,4 @@ def test_evaluations_that_do_not_fit_between_the_steps_shrink_or_are_refused() -
 @pytest.mark.slow
 def test_a_job_beyond_the_coordinators_caps_gets_no_quote() -> None:
     with pytest.raises(ConfigError, match=r"coordinator.*--steps"):
-        quote(steps=1_000_000, stages=2, batch_size=512, stake="10")
+        quote(steps=1_000_000, stages=2, local_steps=1, batch_size=512, stake="10")

@@ -16,7 +16,7 @@ def test_a_drop_has_its_reason_unless_the_finding_has_said_it(reason: str, monke
     lease = Mock(slot=0)
     finding = Mock(accused=lease, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason=reason)
     round_ = MagicMock(record=MagicMock(dropped=[lease], cursors=()))
-    history = MagicMock(findings=[finding], rounds=[round_], burnt_deposits={})
+    history = MagicMock(findings=[finding], rounds=[round_], burnt_deposits={}, notes={})
     history.job.terms.stages = 1
     history.job.is_over = False
     history.drop_reason.return_value = "it lied"

@@ -159,13 +159,13 @@ def test_workers_without_the_disk_are_left_out() -> None:
         plan_job(request)
 
 
-def test_workers_without_the_memory_for_local_steps_are_not_advised_to_use_stages() -> None:
+def test_workers_without_the_memory_for_local_steps_are_advised_to_use_stages() -> None:
     plan = smallest_plan("1.1B")
     small = plan.workers[0].model_copy(update={"machine": plan.workers[0].machine.model_copy(update={"host_bytes": 1})})
     obstacle = find_worker_misfit(plan.spec, small, make_smallest_request("1.1B").market)
 
     assert obstacle is not None
-    assert "--stages" not in obstacle.way_out
+    assert "--stages" in obstacle.way_out
 
 
 def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:

@@ -115,7 +115,7 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
     ):
         assert part in summary_text(quoted)
     workers = [worker.account for worker in NETWORK.list_online("worker")]
-    pipeline = summary_text(quote(base, method="full", stages=2, steps=86, allowed_workers=workers))
+    pipeline = summary_text(quote(base, method="full", stages=2, local_steps=1, steps=86, allowed_workers=workers))
     for part in ("About 36 % of the steps are audited", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.submitter.records import RecordedRound, describe_steps, read_recorded_metrics
+from sentinel_market.submitter.records import RecordedRound, describe_steps, find_unaudited, read_recorded_metrics
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
 _SPEC = make_spec(stages=2, replicas=3)
@@ -21,8 +21,19 @@ def test_a_round_has_the_mean_of_its_merged_updates_at_its_last_step() -> None:
         (second, 4): {1: {"grad_norm": 40.0, "loss": 2.0}},
         (late, 0): {1: {"loss": 99.0}},
     }
-    round_ = RecordedRound(4, plan, make_record(roster, (8, 8, 0)))
+    round_ = RecordedRound(4, plan, make_record(roster, (8, 8, 0)), merges_updates=True)
     assert read_recorded_metrics(round_, stated) == {15: {"loss": 1.5, "grad_norm": 5.0}}
+
+
+def test_a_single_replica_with_local_steps_has_one_update_in_a_round() -> None:
+    spec = replace(SPEC, parallelism=replace(SPEC.parallelism, replicas=1))
+    roster = first_leases(0, 1)
+    plan = plan_round(JOB, spec, make_record(roster, (4,)), JOB)
+    (replica,) = plan.replicas
+    round_ = RecordedRound(4, plan, make_record(roster, (8,)), spec.round_kind.merges_updates)
+
+    assert read_recorded_metrics(round_, {(replica.run, 4): {1: {"loss": 1.0}}}) == {7: {"loss": 1.0}}
+    assert find_unaudited([round_], {(roster[0], (0, 4))}, {roster[0]: "0x" + "1" * 40}) == []
 
 
 def test_steps_are_numbered_in_the_order_of_their_batches() -> None:

@@ -21,7 +21,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol import pay_waits
 from sentinel_market.protocol.costs import fees, storage
 from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import JobSpec, LocalStepsKind, SoloKind
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
@@ -119,10 +119,10 @@ def test_1_bit_gets_local_steps_even_in_a_brief_job_of_adamw() -> None:
     assert (training.bits, training.local_steps) == (1, 2)
 
 
-@pytest.mark.parametrize("options", [{"replicas": 1}, {"local_steps": 1}, {"stages": 2}])
-def test_1_bit_is_refused_without_local_steps(options: dict[str, int]) -> None:
+@pytest.mark.parametrize("replicas", [1, 4])
+def test_1_bit_is_refused_without_local_steps(replicas: int) -> None:
     with pytest.raises(UserError, match="bits is 1"):
-        plan_job(request_at_home(optimizer="adamw", bits=1, **options))
+        plan_job(request_at_home(optimizer="adamw", bits=1, local_steps=1, replicas=replicas))
 
 
 def test_the_local_steps_are_twice_those_of_the_median_worker(home: JobPlan) -> None:
@@ -352,19 +352,36 @@ def test_the_summary_blames_the_record_and_not_a_fast_link() -> None:
     assert "link" not in summary
 
 
-@pytest.mark.parametrize("options", [{}, {"optimizer": "adamw"}])
-def test_a_pipeline_is_synchronous_even_on_home_links(options: dict[str, str]) -> None:
-    training = plan_job(request_at_home(stages=2, steps=400, **options)).spec.training
-    assert (training.optimizer, training.local_steps) == ("adamw", 1)
+def test_one_replica_takes_local_steps_only_on_request() -> None:
+    assert isinstance(quote(steps=100).spec.round_kind, SoloKind)
+    quoted = quote(steps=100, local_steps=10)
+    assert isinstance(quoted.spec.round_kind, LocalStepsKind)
+    assert quoted.spec.rounds.steps == 10  # The worker has the time for all its steps.
+    assert "A worker waits about" in summary_text(quoted)
+    with pytest.raises(ConfigError, match="--round-steps is 5"):
+        Options(local_steps=10, round_steps=5)
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize(("name", "value"), [("local_steps", 4), ("optimizer", "muon"), ("bits", 1)])
-def test_local_steps_in_a_pipeline_are_sent_to_a_local_run(name: str, value: object, replicas: int) -> None:
-    with pytest.raises(ConfigError, match=f"^--{name.replace('_', '-')} .*{value}.*use --local,"):
-        Options(stages=2, replicas=replicas, **{name: value})
+@pytest.mark.parametrize(
+    ("optimizer", "steps", "local_steps"),
+    [
+        ("adamw", 100, 8),
+        ("adamw", 400, 20),
+        ("muon", 1, 2),
+        ("muon", 100, 100),
+        ("muon", 400, 128),
+        ("muon", 4000, 200),
+    ],
+)
+def test_one_replica_gets_20_rounds_unless_they_would_be_too_short(
+    optimizer: str, steps: int, local_steps: int
+) -> None:
+    request = request_at_home(replicas=1, steps=steps, batch_size=8, optimizer=optimizer, bits=1)
+    spec = plan_job(request).spec
+    assert (spec.training.local_steps, spec.rounds.steps) == (local_steps, local_steps)
 
 
-def test_muon_needs_several_replicas_on_a_network() -> None:
-    with pytest.raises(ConfigError, match=r"muon needs --replicas 2.*--local"):
-        Options(optimizer="muon")
+def test_a_long_job_of_one_replica_gets_rounds_that_just_hide_their_transfers() -> None:
+    spec = plan_job(request_at_home(replicas=1, steps=10**6, batch_size=32, optimizer="muon", link=GIGABIT)).spec
+    assert spec.rounds.seconds == pytest.approx(1800, rel=0.02)
+    assert spec.rounds.steps == spec.training.local_steps > 128

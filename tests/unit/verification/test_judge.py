@@ -82,7 +82,7 @@ class Trial:
         }
         for name, data in files.items():
             (self._folder / name).write_bytes(data)
-        return judge_evidence(self._folder, lambda spec, stage: nullcontext(self._replica.stages[stage]))
+        return judge_evidence(self._folder, lambda _, indices: nullcontext([self._replica.stages[i] for i in indices]))
 
 
 @pytest.fixture(scope="module")

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from testbed.scripted_job import LocalStage
+from testbed.scripted_job import open_local_stages
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +22,7 @@ def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a `Judge` replay its cases without a child process."""
 
     def judge_folder(folder: Path, *_: Any, **__: Any) -> Ruling:
-        return judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage)))
+        return judge_evidence(folder, open_local_stages)
 
     monkeypatch.setattr("verifier.court.judging.judge_folder", judge_folder)
     monkeypatch.setattr("verifier.court.judging.require_working_devices", lambda *_: None)

@@ -26,8 +26,6 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, TransactionRejectedError
 from sentinel_market.verification.draw import is_drawn
-from sentinel_market.verification.ema_check import EmaFlag
-from sentinel_market.verification.ema_metrics import TensorStream
 from testbed.in_memory import JOB
 from testbed.models import cpu_class
 from testbed.scripted_job import (
@@ -114,8 +112,6 @@ def test_an_honest_round_costs_the_first_audit_and_one_more(start_job: StartJob,
     assert [job.paid_steps(lease) for lease in job.workers] == [4] * stages
     assert job.records[-1].checkpoint == digest_checkpoint(states)
     assert job.list_proven() in [[0, cursor] for cursor in (1, 2, 3)]
-    distances = [history for history in job.last_round.ema if history.metric == "l1"]
-    assert {point[0] for history in distances for point in history.points} == {1, 2, 3}
     assert not job.findings
 
 
@@ -167,62 +163,6 @@ def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJo
     assert job.last_round.drops == (Reason(cause=Cause.FAULT, details=job.findings[0].reason),)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("stage", "lie", "bits"), [(0, ("activation", scale(30)), 4), (2, ("input_gradient", scale(100)), None)]
-)
-def test_a_flag_leads_to_the_stage_that_has_lied(start_job: StartJob, stage: int, lie: Any, bits: int | None) -> None:
-    job = start_job(stages=3, batch_size=4, activation_bits=bits, rounds=LONG_ROUNDS)
-    job.train(6)
-    job.train(lies={stage: lie})
-
-    (finding,) = job.findings
-    assert finding.accused == LeaseId(stage, 1)
-    assert finding.cursor == 6
-    assert finding.trigger is Trigger.EMA_CHECK
-    assert f"{lie[0].replace('_', ' ')} of stage {stage}" in finding.details
-    assert finding.ema.stage == stage
-    assert finding.ema.tensor == lie[0]
-    assert finding.ema.points[-1][0] == 6
-    assert job.dropped == {finding.accused}
-    assert job.reported == [finding.accused]
-    assert job.records[-1].work == ()
-
-
-def test_a_first_stage_that_keeps_all_statistics_is_flagged_by_its_tokens(start_job: StartJob) -> None:
-    job = start_job(stages=2, batch_size=4, rounds=LONG_ROUNDS)
-    job.train(6)
-    job.train(lies={0: ("activation", lambda activation: activation.roll(5, dims=1))})
-
-    assert causes(job) == [(FIRST, 6, Trigger.EMA_CHECK)]
-    assert job.findings[0].ema.metric == "token_cosine"
-
-
-def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job, run_ema_check = start_job(stages=2), checker.run_ema_check
-    job.train()
-    flag = EmaFlag(stream=TensorStream(1, "gradient"), microbatch=None, metric="l1", value=2, lower=0, upper=1)
-    monkeypatch.setattr(
-        checker, "run_ema_check", lambda *args, **kw: replace(run_ema_check(*args, **kw), flags=(flag,))
-    )
-    job.train(3)
-
-    assert job.list_proven() == job.list_proven(SECOND) == [0, 1, 2, 3]
-    assert job.paid_steps() == 4
-    assert job.findings == []
-
-
-def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    job, learn = start_job(), Mock(wraps=checker.update_baselines)
-    monkeypatch.setattr(checker, "update_baselines", learn)
-    job.train(2)
-    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})  # The round is checked again.
-
-    assert [len(call.args[0]) for call in learn.call_args_list] == [0, 2]
-
-
 def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
@@ -259,17 +199,6 @@ def test_the_secret_comes_from_the_system_and_draws_at_the_rate_of_the_job(
 
     assert list_draws(new_checker(job), step) == expected
     assert any(expected)
-
-
-def test_the_verifier_screens_secret_rows(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    job, run_ema_check = start_job(), Mock(wraps=checker.run_ema_check)
-    step, own = collect_first_step(job), new_checker(job)
-    monkeypatch.setattr(checker, "run_ema_check", run_ema_check)
-    for step_checker in (own, own, new_checker(job)):
-        step_checker.check_step(step, must_audit=())
-
-    first, again, other = (call.kwargs["offset"] for call in run_ema_check.call_args_list)
-    assert first == again != other
 
 
 @pytest.mark.slow

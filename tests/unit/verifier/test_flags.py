@@ -10,12 +10,13 @@ import pytest
 from sentinel_market.engine.steps.merge import merge_round
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import AuditMessage
+from sentinel_market.protocol.messages import AuditMessage, RoundMessage
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import ChainUnavailableError
-from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.periods import Queue, TimeShares
 from sentinel_market.verification.proofs import open_proof
+from sentinel_market.verification.strikes import Outlier
+from sentinel_market.verification.update_check import UpdateCheck
 from testbed.scripted_job import FIRST, ScriptedJob, StartJob
 from tests.unit.verifier.pay import (
     EACH_ROUND,
@@ -37,11 +38,8 @@ pytestmark = pytest.mark.usefixtures("toy_model")
 
 @pytest.fixture
 def flag_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    flags = [Mock(stream=Mock(stage=0))]
-    monkeypatch.setattr(
-        "verifier.steps.checker.run_ema_check", lambda *a, **k: replace(run_ema_check(*a, **k), flags=flags)
-    )
-    monkeypatch.setattr("verifier.steps.checker.log_step", lambda *_: {})
+    observe = UpdateCheck.observe
+    monkeypatch.setattr(UpdateCheck, "observe", lambda *a: replace(observe(*a), outlier=Outlier(0, "unusual", None)))
 
 
 @pytest.fixture
@@ -57,14 +55,12 @@ def list_replayed(job: ScriptedJob) -> list[tuple[int, LeaseId]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("flag_everything")
-@pytest.mark.parametrize(("local_steps", "paid_steps"), [(1, 0), (2, 2)])
-def test_a_flag_is_audited_before_the_record_only_without_local_steps(
-    start_job: StartJob, local_steps: int, paid_steps: int
-) -> None:
-    job = start_job(replicas=2, local_steps=local_steps)
+def test_a_flag_is_published_and_audited_after_the_record(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=2)
     job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
 
-    assert job.paid_steps() == paid_steps
+    assert job.paid_steps() == 2
+    assert (0, 1) in [message.flagged for message in job.messages(RoundMessage)]
     assert {finding.trigger for finding in job.findings} == {Trigger.EMA_CHECK}
 
 

@@ -54,7 +54,7 @@ def test_each_update_is_paid_its_steps_and_the_last_ones_end_at_their_shares(sta
         (3, 12, 4, "states 4 steps, and may have 1 to 3"),
         (3, 4, 3, "states 3 steps, and may have 1 to 2"),
         (3, 12, 3, "the losses"),
-        (1, 12, 2, "states 2 steps, and may have 1 to 1"),
+        (1, 12, 2, "states 2 steps, but the job has no local steps"),
     ],
 )
 def test_an_update_with_a_wrong_number_of_steps_is_malformed(

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from testbed.honest import train_on_records
@@ -39,11 +38,11 @@ def test_a_harmful_update_is_left_out_and_still_recorded(start_job: StartJob) ->
 @pytest.mark.usefixtures("strict_fence")
 def test_a_local_run_leaves_out_the_same_honest_updates(start_job: StartJob) -> None:
     job = start_job(replicas=3, local_steps=2, learning_rate=1.0, warmup_steps=0)
-    job.train_round()
-    job.train_round()
+    # At this learning rate, the CPU's last bits decide in which round the loss first rises.
+    while not job.last_round.left_out:
+        job.train_round()
     (local,) = train_on_records(job.spec, job.corpus, job.records, job.build_stages())
 
-    assert any(message.left_out for message in job.messages(RoundMessage))
     assert job.rebuild()[0].digest() == local.digest()
 
 

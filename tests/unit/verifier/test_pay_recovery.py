@@ -191,7 +191,7 @@ def test_a_verifier_that_is_killed_before_the_last_record_settles_from_its_own_d
 # Lost files.
 
 
-@pytest.mark.parametrize("lost", ["*.weights", "*.json", "?" * 64, "periods"])
+@pytest.mark.parametrize("lost", ["*.weights", "*.json", "periods"])
 def test_a_period_whose_files_are_damaged_releases_nothing_and_holds_up_no_later_one(
     start_job: StartJob, lost: str
 ) -> None:
@@ -251,7 +251,7 @@ def test_weights_with_a_damaged_header_are_reported_in_a_sentence(
 # Errors in a replay.
 
 
-@pytest.mark.parametrize("function", ["read_stored_step", "find_false_claims"])
+@pytest.mark.parametrize("function", ["read_stored_step", "replay_local_steps"])
 def test_a_replay_that_causes_an_unexpected_error_does_not_hold_up_the_next(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
@@ -265,14 +265,14 @@ def test_a_replay_that_causes_an_unexpected_error_does_not_hold_up_the_next(
 
 
 def crash_replays(monkeypatch: pytest.MonkeyPatch, *workers: LeaseId) -> None:
-    find_false_claims = auditor.find_false_claims
+    replay_local_steps = auditor.replay_local_steps
 
     def replay(checker: Any, step: Any, *args: Any, **kwargs: Any) -> Any:
-        if step.updates[0].signed.message.worker in workers:
+        if step.updates[0].message.worker in workers:
             raise ProcessFailedError("it has crashed")
-        return find_false_claims(checker, step, *args, **kwargs)
+        return replay_local_steps(checker, step, *args, **kwargs)
 
-    monkeypatch.setattr(auditor, "find_false_claims", replay)
+    monkeypatch.setattr(auditor, "replay_local_steps", replay)
 
 
 def test_a_replay_that_keeps_crashing_the_process_ends_no_job(
@@ -290,12 +290,12 @@ def test_a_replay_that_keeps_crashing_the_process_ends_no_job(
 def test_replays_that_keep_crashing_the_process_do_not_cost_the_later_ones_their_pay(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = start_job(replicas=3, steps=3)
+    job = start_job(replicas=3, steps=6, local_steps=2)
     crash_replays(monkeypatch, FIRST, SECOND)
     job.train_round()
     job.wait(6)
 
-    assert job.snapshot.job.payroll.steps == StepTotals(held=2, released=1)
+    assert job.snapshot.job.payroll.steps == StepTotals(held=4, released=2)
     assert not job.verifier.is_active
 
 

@@ -21,9 +21,8 @@ SWARM: dict[str, Any] = {"replicas": 2, "local_steps": 2}
 
 
 @pytest.fixture(autouse=True)
-def _draw_and_flag_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def _draw_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("verifier.steps.checker.is_drawn", lambda *_, rate: rate == 1)
-    monkeypatch.setattr("verifier.steps.checker._find_flag", lambda *_: None)
 
 
 def assert_all_proven(job: ScriptedJob, *, owed: int) -> None:

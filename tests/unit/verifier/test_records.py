@@ -15,7 +15,12 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import NO_CHECKPOINT
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.settlement import StepTotals
-from sentinel_market.utils.errors import ChainUnavailableError, FatalError, TransactionRejectedError
+from sentinel_market.utils.errors import (
+    ChainUnavailableError,
+    FatalError,
+    JobUnavailableError,
+    TransactionRejectedError,
+)
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, PRICE, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
 from tests.unit.worker.holder import make_availability
@@ -200,7 +205,7 @@ def test_a_settlement_whose_answer_is_lost_releases_nothing_twice(start_job: Sta
     assert job.snapshot.job.payroll.highest_settlement == 2
 
 
-def test_the_pay_of_an_ended_single_replica_needs_no_model_no_disk_and_no_job_file(
+def test_the_pay_of_an_ended_single_replica_needs_no_model_and_no_disk(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = start_job(steps=1)
@@ -208,7 +213,7 @@ def test_the_pay_of_an_ended_single_replica_needs_no_model_no_disk_and_no_job_fi
     assert job.snapshot.job.has_ended
     shutil.rmtree(job.party.directory)
     job.party.directory.mkdir()
-    job.party.coordinator.get_job_file = lambda _: None
+    monkeypatch.setattr("verifier.jobs.table.inspect_job", Mock(side_effect=JobUnavailableError("no room")))
     monkeypatch.setattr("verifier.jobs.table.start_job_process", start_process := Mock())
     one_tick = threading.Event()
     one_tick.set()
@@ -217,6 +222,10 @@ def test_the_pay_of_an_ended_single_replica_needs_no_model_no_disk_and_no_job_fi
         table.refresh(job.chain.confirmed_block())
         assert not table.is_idle
         table.advance_for(1, one_tick)
+        table._entries[JOB].outcome.exception()  # The inspection has read the job file, and has then failed.
+        for _ in range(2):
+            table.advance_for(1, one_tick)
+            job.clock.advance(600)
 
     assert read_pay(job) == [PRICE] * 2
     assert job.snapshot.job.is_settled

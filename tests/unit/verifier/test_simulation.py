@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -18,23 +17,39 @@ from sentinel_market.protocol.settlement import Outcome
 from testbed.memory_chain.job import PostedJob
 from testbed.simulation.failures import Failure
 from testbed.simulation.machine import KILL_POINTS
+from testbed.simulation.pipeline import Move
 from testbed.simulation.scenario import JobPlan, Scenario
 from testbed.simulation.world import simulate
 from verifier.audits.auditor import Auditor
 from verifier.audits.period_store import PeriodStore
-from verifier.audits.replays import find_false_claims
+from verifier.audits.replays import replay_local_steps
 
 NUM_SEEDS = 100
 UNJUSTIFIED = "is PASSED without such a replay"
+LIES = {"false activation", "false input_gradient", "false update", "two cheats in one replica"}
+PIPELINES = Scenario(
+    jobs=(JobPlan(replicas=4, stages=2, local_steps=4, rounds=4, round_ticks=3),),
+    coalition=("one in four",) * 3,
+    move_rate=0.2,
+    kill_rate=0.1,
+)
+"""Its cheats make a move in most rounds."""
 
 
-@pytest.mark.parametrize("seed", [2, 3, 4])
+@pytest.mark.parametrize("seed", [3, 7])
 def test_the_assertions_hold(seed: int) -> None:
     result = simulate(seed)
 
     assert result.violations == []
     assert result.events["forge"] > 0
     assert result.events["passed period"] > 0
+
+
+def test_the_assertions_hold_for_pipelines_whose_cheats_make_many_moves() -> None:
+    results = [simulate(seed, PIPELINES) for seed in (0, 2)]
+
+    assert [violation for result in results for violation in result.violations] == []
+    assert sum((result.events for result in results), Counter()).keys() >= {"strike", "burn"}
 
 
 @pytest.mark.soak
@@ -50,6 +65,8 @@ def test_the_assertions_hold_over_many_seeds() -> None:
     assert events.keys() >= {"crash of a judge", "crash of a coordinator", "lost disk", "lost feed"}
     assert events.keys() >= {f"{failure} of a verifier" for failure in Failure}
     assert events.keys() >= {f"kill {moment} a {point}" for moment in ("before", "after") for point in KILL_POINTS}
+    assert events.keys() >= {*Move, *LIES, "sign after the stop", "strike", "burn", "drop of an honest worker: struck"}
+    assert events.keys() >= {"crash of a stage in mid-round", "restart of the relay"}
     assert events["complete job"] >= NUM_SEEDS
 
 
@@ -156,13 +173,6 @@ def release_steps_that_missed_the_draw(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PeriodStore, "add_rounds", add_missed_steps)
 
 
-def replay_only_the_last_stage(patch: pytest.MonkeyPatch) -> None:
-    def replay(checker: Any, step: Any, *args: Any, **options: Any) -> Any:
-        return find_false_claims(checker, replace(step, updates=step.updates[-1:]), *args, **options)
-
-    patch.setattr("verifier.audits.auditor.find_false_claims", replay)
-
-
 def release_what_cannot_be_replayed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Auditor, "_give_up", lambda auditor, update, _: auditor._periods.decide(update, Outcome.PASSED))
 
@@ -187,16 +197,72 @@ FAULTS = {
     give_new_numbers_at_a_restart: "twice",
     close_a_period_after_its_replay: UNJUSTIFIED,
     release_steps_that_missed_the_draw: UNJUSTIFIED,
-    replay_only_the_last_stage: UNJUSTIFIED,
     release_what_cannot_be_replayed: UNJUSTIFIED,
     hide_that_a_false_update_was_merged: "hides the false update",
     free_the_stake_with_its_slot: "without the stake for a slash",
 }
 
 
+def blame_the_last_differing_digests(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("sentinel_market.verification.replay._compare_boundary", lambda *_: None)
+
+
+def replay_the_last_stage_alone(patch: pytest.MonkeyPatch) -> None:
+    def replay(checker: Any, replica: Any, *args: Any, **options: Any) -> Any:
+        failures = replay_local_steps(checker, replica, *args, **options)
+        return [failed for failed in failures if failed.claim.stage == len(replica.weights) - 1]
+
+    patch.setattr("verifier.audits.auditor.replay_local_steps", replay)
+
+
+def decide_forfeited_steps_at_once(patch: pytest.MonkeyPatch, outcome: Outcome) -> None:
+    def decide(store: PeriodStore, _: Any) -> None:
+        store._outcomes |= {number: outcome for number, period in store._saved.closed.items() if period.is_forfeited}
+
+    patch.setattr(PeriodStore, "burn_forfeited", decide)
+
+
+def release_forfeited_steps(patch: pytest.MonkeyPatch) -> None:
+    decide_forfeited_steps_at_once(patch, Outcome.PASSED)
+
+
+def burn_forfeited_steps_too_early(patch: pytest.MonkeyPatch) -> None:
+    decide_forfeited_steps_at_once(patch, Outcome.SPOILED)
+
+
+def hold_forfeited_steps_for_ever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PeriodStore, "burn_forfeited", lambda *_: None)
+
+
+def merge_a_struck_replica(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("verifier.steps.local_steps.LocalStepsTracker.suspicion", None)
+
+
+def let_a_strike_lapse_at_a_restart(patch: pytest.MonkeyPatch) -> None:
+    change_at_restart(patch, lambda _: {"strike_outs": ()})
+
+
+def release_a_struck_account(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("verifier.audits.period_store.StrikeOut.account", "nobody")
+
+
+PIPELINE_FAULTS = {
+    blame_the_last_differing_digests: "has frozen or returned pay",
+    replay_the_last_stage_alone: UNJUSTIFIED,
+    release_forfeited_steps: "is no burn",
+    burn_forfeited_steps_too_early: "before their replica's replay",
+    hold_forfeited_steps_for_ever: "held steps",
+    merge_a_struck_replica: "is merged",
+    let_a_strike_lapse_at_a_restart: "is never replayed",
+    release_a_struck_account: "has a release before its replay",
+}
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize("plant", FAULTS, ids=lambda plant: plant.__name__)
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("plant", FAULTS | PIPELINE_FAULTS, ids=lambda plant: plant.__name__)
 def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    violations = (violation for seed in range(NUM_SEEDS) for violation in simulate(seed).violations)
-    assert any(FAULTS[plant] in violation for violation in violations)
+    scenario = PIPELINES if plant in PIPELINE_FAULTS else None
+    violations = (violation for seed in range(NUM_SEEDS) for violation in simulate(seed, scenario).violations)
+    assert any((FAULTS | PIPELINE_FAULTS)[plant] in violation for violation in violations)

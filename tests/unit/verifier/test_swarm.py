@@ -29,8 +29,6 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.ema_check import EmaFlag, EmaResult
-from sentinel_market.verification.ema_metrics import TensorStream
 from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
 from testbed.rounds import train_round
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
@@ -150,19 +148,6 @@ def test_a_false_update_is_left_out_with_its_replica_and_reported(start_job: Sta
     assert job.records[-1].cursors[0] == 0
     assert recorded_state(job) == train_locally(job, [[(1, 0)]])
     assert [(replica.replica, replica.cursor) for replica in job.snapshot.plan.replicas] == [(0, 0)]
-
-
-@pytest.mark.slow
-def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = start_job(replicas=3)
-    flag = EmaFlag(stream=TensorStream(0, "gradient"), microbatch=None, metric="norm", value=2, lower=0, upper=1)
-    flags = iter([(), (flag,), ()])
-    monkeypatch.setattr("verifier.steps.checker.run_ema_check", lambda *_, **__: EmaResult(next(flags), ()))
-    job.train_round()
-
-    assert job.records[-1].cursors == (1, 1, 1)
-    assert job.list_proven(SECOND) == [0]
-    assert job.last_round.flagged == (1,)
 
 
 @pytest.mark.slow

@@ -17,7 +17,6 @@ from testbed.scripted_job import FIRST, PRICE, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_service import make_worker, offer, read_reason
 from worker.held_pay import HeldPayLog
-from worker.job_selection import Standstill
 from worker.service import _run_maintenance
 
 pytestmark = pytest.mark.usefixtures("toy_model")
@@ -55,23 +54,11 @@ def test_a_return_needs_no_second_stake_but_a_second_slot_and_a_burnt_deposit_do
     assert not would_claim(job)
 
 
-@pytest.mark.parametrize(("replicas", "freed_stake"), [(1, 100 * PRICE), (2, 0)])
-def test_leaving_a_swarm_frees_no_stake_for_another_job(start_job: StartJob, replicas: int, freed_stake: int) -> None:
-    job = start_job(replicas=replicas)
-    worker = job.workers[FIRST]
-    search = make_worker(worker)._search
-    search.open_jobs.job_ids.return_value = []
-    search.find_candidates = Mock(return_value=[])
-    search.find_other_work(job.chain.get_job(), Standstill(number=1, missing=1, waiting=1))
-    job.chain.deployment.min_hold_period = 0
-    job.chain.leave_slot(JOB, FIRST)
-
-    assert search.find_candidates.call_args.kwargs["freed_stake"] == worker.reservable_stake() == freed_stake
-
-
-@pytest.mark.parametrize(("replicas", "limit"), [(1, MAX_SOLO_HELD_SECONDS), (2, MAX_HELD_SECONDS)])
-def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(start_job: StartJob, replicas: int, limit: int) -> None:
-    holder = Holder(job := start_job(replicas=replicas))
+@pytest.mark.parametrize(("local_steps", "limit"), [(1, MAX_SOLO_HELD_SECONDS), (2, MAX_HELD_SECONDS)])
+def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(
+    start_job: StartJob, local_steps: int, limit: int
+) -> None:
+    holder = Holder(job := start_job(local_steps=local_steps))
     record_steps(job, 1)
     for seconds in (limit, holder.participant.maintenance_seconds):
         assert holder.holds_slot
@@ -94,7 +81,7 @@ def test_a_single_replicas_held_pay_is_logged_only_when_it_is_late(
 
     def read_log() -> str:
         caplog.clear()
-        pay_log.update(job.chain.get_job())
+        pay_log.update(job.chain.get_job(), job.spec)
         return caplog.text
 
     record_steps(job, 3)
@@ -103,7 +90,7 @@ def test_a_single_replicas_held_pay_is_logged_only_when_it_is_late(
     assert read_log() == ""
 
     record_steps(job, 2)
-    job.clock.advance(MAX_SOLO_HELD_SECONDS + 1)
+    job.clock.advance(MAX_HELD_SECONDS + 1)
     assert "is late" in read_log()
     release(job, 2)
     assert f"{brief_amount(5 * PRICE)} released" in read_log()

@@ -26,6 +26,7 @@ from sentinel_market.utils.errors import (
     ProcessFailedError,
     TransactionRejectedError,
 )
+from sentinel_market.verification.strikes import Outlier, StrikeCheck
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, ManualClock, MemoryChain
 from testbed.machines import MACHINES
 from testbed.models import cpu_class, make_job_spec
@@ -39,6 +40,7 @@ from testbed.scripted_job import (
     StartJob,
     SteppedSession,
 )
+from tests.unit.verifier import test_pipelines
 from tests.unit.worker.holder import append_record, make_availability
 from tests.unit.worker.test_swarm import finish_round, run_before
 from worker.job_selection import MAX_LOSSES
@@ -110,18 +112,6 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifier_is_in_contact(p
     offer(job)
     job.chain.close_job(JOB)
     assert not worker._search.find_candidates([JOB])
-
-
-def test_the_stake_of_the_slot_that_a_worker_would_leave_counts(post_job: StartJob) -> None:
-    job = post_job()
-    offer(job, stake=job.chain.terms.stake + 5)
-    participant = job.add_participant()
-    job.chain.stakes[participant.account] -= 5
-
-    assert [bool(make_worker(participant)._search.find_candidates([JOB], freed_stake=freed)) for freed in (4, 5)] == [
-        False,
-        True,
-    ]
 
 
 @pytest.mark.slow
@@ -205,6 +195,32 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     lease = job.claim(0, participant)
     job.settle()
     drop_and_explain(1)  # A paid lease is not held against the job, whatever came before.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factor", [1, -100])
+def test_a_struck_worker_returns_only_after_its_replay_has_passed(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, factor: int
+) -> None:
+    job = start_job(**test_pipelines.JOB)
+    worker = make_worker(job.workers[FIRST], machine=None)
+    with monkeypatch.context() as patch:
+        patch.setattr(StrikeCheck, "observe", lambda *_: Outlier(0, "an outlier", None))
+        patch.setattr("verifier.audits.auditor.Auditor._choose_audit", lambda *_: None)
+        pipeline = test_pipelines.begin(job, lies={0: ("activation", lambda tensor: factor * tensor)})
+        pipeline.step()
+        job.settle()
+        pipeline.deliver()
+        job.settle()
+        worker._history.explain_end(job.snapshot.job, job.chain.get_lease(JOB, FIRST), "")
+        offer(job)
+        assert not worker._search.find_candidates([JOB])
+        assert "no replay has cleared it" in read_reason(job, job.workers[FIRST])
+
+    job.clock.advance(CONTACT_SECONDS)
+    job.settle()
+    offer(job)
+    assert bool(worker._search.find_candidates([JOB])) == (factor == 1)
 
 
 @pytest.mark.parametrize("unfit", [{"roster": ()}, {"roster": (LeaseId(0, 9),)}, {"cursor": 2**32 - 1}])

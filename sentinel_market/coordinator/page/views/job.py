@@ -108,7 +108,7 @@ class JobDetailView:
         pool: The number and the organizer of that pool.
         waits_for: The reason for a wait, a stall or an early end, or "".
         doubts: Sentences on the model's false updates and on the steps that were left out of it.
-        left_out_steps: The recorded steps that the loss check has left out. `sentinel job show` reads them.
+        left_out_steps: The recorded steps that the merge has left out. `sentinel job show` reads them.
         best_steps: The steps of the best checkpoint. In a distrusted model, it must precede all failed pay periods.
         pay: The workers' held, released, frozen, burnt and returned pay.
         late_pay: Why the oldest held pay is late, or "".
@@ -128,6 +128,7 @@ class JobDetailView:
         audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
         tally: The verifier's owed and proven audits. Like `audits`, it is gone from a week after the job's end.
         replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tally`.
+        is_swarm: Whether the job file asks for several replicas or for local steps.
         swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The display names from the machines' listings, by account.
@@ -165,6 +166,7 @@ class JobDetailView:
     audits: list[tuple[int, bool]]
     tally: AuditTally | None
     replayed_steps: int | None
+    is_swarm: bool
     swarm_rounds: list[SwarmRoundView]
     distances: list[DistanceView]
     findings: list[AccusationSummary]
@@ -285,6 +287,7 @@ def build_job_view(
         audits=audits,
         tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
+        is_swarm=spec is not None and spec.is_swarm,
         swarm_rounds=swarm_rounds,
         distances=list_distances(explained, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, explained),

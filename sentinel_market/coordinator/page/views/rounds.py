@@ -15,7 +15,7 @@ from sentinel_market.coordinator.page.views.case import Accusation, EmaPoint, Em
 from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.market import NO_UPDATE, LeaseId
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, RoundMessage, collect_drops
 from sentinel_market.protocol.rounds import choose_replicas, make_run_id
 from sentinel_market.verification.events import describe_event
@@ -26,12 +26,13 @@ _MAX_SWARM_ROUNDS: Final = 24
 _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
 
-Outcome = Literal["merged", "audited", "flagged", "left_out", "late", "voided", "rejected", "slashed"]
-"""The fate of a worker's update in a swarm's round. The first four are recorded.
+Outcome = Literal["merged", "audited", "flagged", "left_out", "missing", "late", "voided", "rejected", "slashed"]
+"""The fate of a worker's update in a swarm's round. The first five are recorded.
 
 - audited: The verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
-- left_out: The merge did without it, because it raised the loss.
+- left_out: The merge did without it, because it raised the loss, or because its replica was struck.
+- missing: Its steps count, but it has delivered no update for them.
 - late: Some stage of its replica had not delivered when the round ended.
 - voided: Another stage of its replica was rejected.
 - rejected, slashed: The record drops its worker as faulty, or the update has failed its replay after the record.
@@ -135,6 +136,8 @@ def _build_swarm_round(
                 outcome = "slashed" if member in slashed else "rejected"
             elif not recorded_steps:
                 outcome = "late" if set(members).isdisjoint(after.faulty) else "voided"
+            elif updates.get(member) == NO_UPDATE:
+                outcome = "missing"
             elif message and replica in message.left_out:
                 outcome = "left_out"
             elif message and replica in message.flagged:

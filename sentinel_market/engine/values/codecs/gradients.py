@@ -77,17 +77,6 @@ class QuantizedGradient:
         values *= as_array(self.scales)[rows]
         return torch.as_tensor(values.ravel())
 
-    def take(self, indices: Tensor) -> Tensor:
-        """Return `dequantize()[indices]` on the host, and decode no other element."""
-        if self.scales is None:
-            return self.codes.take(indices)
-        elements = indices.numpy()
-        first_bits = elements * self.bits
-        packed = self.codes.numpy().take(first_bits >> 3)
-        unsigned = (packed >> (first_bits & 7)) & (2**self.bits - 1)
-        codes = _to_signed(unsigned.astype(np.float32), self.bits)
-        return torch.from_numpy(codes * self.scales.numpy().take(elements // BLOCK_SIZE))
-
     def is_zero(self) -> bool:
         """Return whether all elements are zero. With 32 bits, an element whose square underflows counts as zero."""
         return self.norm == 0

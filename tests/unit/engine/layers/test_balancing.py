@@ -25,7 +25,6 @@ from sentinel_market.engine.steps.step import compute_gradient, compute_update, 
 from sentinel_market.engine.values.batches import Batch, LocalSteps, make_batch
 from sentinel_market.train.output.weights import trained_tensors, write_full_model
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.checksum import has_checksum
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.rules import find_broken_rule
 from testbed.models import ALL_CONFIGS, chats, load_test_model
@@ -111,7 +110,6 @@ def test_a_pipeline_that_recomputes_has_the_gradient_of_the_whole_model(portable
 
     joined = torch.cat([first.accumulated_gradient(), last.accumulated_gradient()])
     assert torch.equal(joined, first_gradient(StageModel(model, portable=portable)))
-    assert not has_checksum(first)
 
 
 def test_experts_get_their_gradient_in_bf16() -> None:

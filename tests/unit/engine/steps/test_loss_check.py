@@ -24,7 +24,7 @@ from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from testbed.models import chats
 
-CONFIG = TrainingConfig(steps=1000, learning_rate=0.1, local_steps=50, batch_size=2, bits=32)
+CONFIG = TrainingConfig(steps=1000, learning_rate=0.1, local_steps=50, batch_size=2, bits=32, replicas=2)
 LAST_ROUND = range(800, 1000)
 COMMON_ROWS = torch.arange(1000, 100_000).int().unsqueeze(1)
 

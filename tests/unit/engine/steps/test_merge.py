@@ -28,7 +28,7 @@ from sentinel_market.verification.rules import find_broken_rule
 from testbed.models import chats, make_job_spec
 from testbed.rounds import train_round
 
-LOCAL = TrainingConfig(steps=100, learning_rate=0.1, local_steps=2, bits=32)
+LOCAL = TrainingConfig(steps=100, learning_rate=0.1, local_steps=2, bits=32, replicas=2)
 
 
 def merge_changes(changes: list[Tensor], *, limit: float = 100.0, steps: list[int] | None = None) -> Tensor:
@@ -113,11 +113,11 @@ def test_the_outer_optimizer_is_nesterov_momentum_and_the_last_round_has_no_look
     assert torch.equal(last.weights, state.weights - change.dequantize())
 
 
-def test_one_replica_of_muon_has_no_outer_momentum(lora: ModelSection) -> None:
+def test_one_replica_has_no_outer_momentum(lora: ModelSection) -> None:
     model = StageModel(lora)
     before = replace(Checkpoint.initial(model, 0), first_moment=torch.ones(model.size))
     change = quantize_gradient(torch.randn(model.size), 32)
-    after = apply_merged(model, before, change, config=replace(LOCAL, optimizer="muon"), steps=range(2, 4))
+    after = apply_merged(model, before, change, config=replace(LOCAL, replicas=1), steps=range(2, 4))
     assert torch.equal(after.weights, before.weights - change.dequantize())
     assert not after.first_moment.any()
 
@@ -214,14 +214,6 @@ def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
         assert not merge.states[0].weights[spec.padding].any()
 
 
-@pytest.mark.parametrize(
-    ("options", "way_out"),
-    [
-        ({"replicas": 1}, "--replicas 2"),
-        ({"stages": 2}, "--stages 1"),
-        ({"local_steps": 1, "bits": 1}, "bits is 1"),
-    ],
-)
-def test_local_steps_that_cannot_work_are_refused(lora: ModelSection, options: dict[str, Any], way_out: str) -> None:
-    with pytest.raises(SpecError, match=way_out):
-        make_job_spec(lora, **{"replicas": 2, "local_steps": 2} | options).checked()
+def test_1_bit_is_refused_without_local_steps(lora: ModelSection) -> None:
+    with pytest.raises(SpecError, match="bits is 1"):
+        make_job_spec(lora, replicas=2, bits=1).checked()

@@ -1,0 +1,335 @@
+"""The EMA check of the tensors between a pipeline's stages, and the strikes that follow. Start at `StrikeCheck`.
+
+Each replica has its own `sentinel_detector.Detector`, because with shared baselines a cheat that runs ahead could bend
+them until honest workers are struck. A detector knows a sender only by its stage, so the baselines outlive the workers.
+The strikes are counted here, for each lease.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import math
+import pickle
+import secrets
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import astuple, dataclass, field
+from typing import Any, Final
+
+import blake3
+import torch
+from torch import Tensor
+
+from sentinel_detector import Detector, Observation
+from sentinel_detector.metrics import Direction
+from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
+from sentinel_market.engine.models.store import load_stored_tensor
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.values.batches import Microbatch
+from sentinel_market.engine.values.codecs.boundaries import get_codec
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import EmaHistory
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.verification.boundary_metrics import METRICS
+from sentinel_market.verification.ema_curves import Curves, summarize_curves
+
+WARMUP_STEPS: Final = 9
+"""A job's first steps meet no thresholds. With several microbatches read in a step, the warm-up is shorter."""
+
+MAX_STRIKES: Final = 3
+"""A worker with this many strikes is struck out. A worker gets at most one strike in a step."""
+
+FORGIVE_AFTER: Final = 16
+"""A worker loses one strike after this many steps in a row without a flag."""
+
+_WINDOW: Final = 32
+_MICROBATCHES_PER_READ: Final = 16
+# A replica remembers this many strike-outs, whose replays may rebuild its baselines.
+_MAX_STRIKE_OUTS: Final = 16
+_TENSOR_NAMES: Final = {"forward": "activation", "backward": "input_gradient"}
+_DIGEST_BYTES: Final = 32
+
+Members = tuple[LeaseId, ...]
+"""The workers of a replica, by stage. They identify it, because an intact replica can move to another index."""
+
+
+@dataclass(frozen=True)
+class BoundaryTensors:
+    """The tensors of one microbatch of one step, as valid codes of `engine.values.codecs.boundaries`.
+
+    Attributes:
+        microbatch: The tokens and the targets.
+        activations: Item b is what stage b has sent forward. There are S - 1.
+        gradients: Item b is what stage b + 1 has sent backward.
+    """
+
+    microbatch: Microbatch
+    activations: Sequence[Tensor]
+    gradients: Sequence[Tensor]
+
+
+@dataclass(frozen=True)
+class Outlier:
+    """The newest flag of a stage. `history` ends with the flagged value, and is None if that is not at hand."""
+
+    stage: int
+    details: str
+    history: EmaHistory | None
+
+
+class _Boundaries:
+    """Decodes a job's tensors for a detector. It never changes, so any thread may use it."""
+
+    def __init__(self, last_stage: Stage, config: TrainingConfig) -> None:
+        self._config = config
+        self._width = last_stage.section.dim
+        head = last_stage.locate_head()
+        # A frozen head is mapped from the store, so the check never waits for the job's device.
+        self._head = load_stored_tensor(last_stage.section, head) if isinstance(head, str) else head
+
+    def observe(
+        self, detector: Detector, tensors: BoundaryTensors, last_weights: Tensor, *, is_trusted: bool = False
+    ) -> Iterator[Observation]:
+        """Yield the detector's results in causal order. The first flag taints all later tensors."""
+        for stage, direction, tensor, extras in self._decode(tensors, last_weights):
+            yield detector.observe(
+                tensor, stage=stage, direction=direction, worker=stage, is_trusted=is_trusted, **extras
+            )
+
+    def _decode(
+        self, tensors: BoundaryTensors, last_weights: Tensor
+    ) -> Iterator[tuple[int, Direction, Tensor, dict[str, Any]]]:
+        """Yield the sender, the direction, the values and the detector's extras of each tensor."""
+        tokens, targets = tensors.microbatch.tokens, tensors.microbatch.targets
+        shape = (tokens.shape[0], tokens.shape[1], self._width)
+        extras = {"token_ids": token_ids(tokens)}
+        for stage, codes in enumerate(tensors.activations):
+            activation = get_codec(self._config, "forward").decode(codes, shape)
+            yield stage, "forward", activation, extras
+            extras = {"stage_input": activation}
+
+        has_target = targets != IGNORED
+        if not has_target.any():
+            return  # The true gradients are zero, which is an outlier.
+        head = self._head if isinstance(self._head, Tensor) else self._head.view(last_weights)
+        extras = {"target_embeddings": head[targets * has_target] * has_target[..., None]}
+        for boundary in reversed(range(len(tensors.gradients))):
+            gradient = get_codec(self._config, "backward").decode(tensors.gradients[boundary], shape)
+            yield boundary + 1, "backward", gradient, extras
+            extras = {"stage_input": gradient}
+
+
+def _make_detector() -> Detector:
+    return Detector(metrics=METRICS, warmup=WARMUP_STEPS, window=_WINDOW, max_strikes=sys.maxsize, history_size=0)
+
+
+class Learner:
+    """Collects baselines from the true tensors of a replay. It shares no state, so the replay's thread may use it."""
+
+    def __init__(self, boundaries: _Boundaries) -> None:
+        self._boundaries = boundaries
+        self.detector = _make_detector()
+
+    def observe(self, tensors: BoundaryTensors, last_weights: Tensor) -> None:
+        """Learn one microbatch of a replayed step. The arguments are those of `StrikeCheck.observe`."""
+        list(self._boundaries.observe(self.detector, tensors, last_weights, is_trusted=True))
+
+
+@dataclass
+class _Replica:
+    """What the check knows about a replica.
+
+    Attributes:
+        strike_outs: The members with which this replica or its predecessors were struck out since their last merge.
+    """
+
+    detector: Detector = field(default_factory=_make_detector)
+    strike_outs: list[Members] = field(default_factory=list)
+    curves: Curves = field(default_factory=lambda: Curves(METRICS))
+
+
+@dataclass
+class _Strikes:
+    """The strikes of a lease.
+
+    Attributes:
+        outlier: The newest flag.
+        cursor: The newest step that has given a strike, or has counted in `clean_steps`.
+        clean_steps: The steps without a flag since the number of strikes has last changed.
+    """
+
+    worker: LeaseId
+    outlier: Outlier
+    count: int = 0
+    cursor: int = -1
+    clean_steps: int = 0
+
+    def add_flag(self, cursor: int, outlier: Outlier) -> None:
+        has_strike = cursor == self.cursor and self.clean_steps == 0
+        self.count += not has_strike
+        self.outlier = outlier
+        self.cursor = cursor
+        self.clean_steps = 0
+
+    def add_pass(self, cursor: int) -> None:
+        if cursor == self.cursor or self.count >= MAX_STRIKES:
+            return
+        self.cursor = cursor
+        self.clean_steps += 1
+        if self.clean_steps % FORGIVE_AFTER == 0:
+            self.count = max(0, self.count - 1)
+
+
+class StrikeCheck:
+    """The baselines and the strikes of one job with at least two stages. One thread at a time may use it.
+
+    Raises:
+        ConfigError: The base model is missing.
+    """
+
+    def __init__(self, stages: Sequence[Stage], config: TrainingConfig) -> None:
+        self._boundaries = _Boundaries(stages[-1], config)
+        self._num_replicas = config.replicas
+        self._replicas: dict[Members, _Replica] = {}  # Those of the newest round come first.
+        self._strikes: dict[int, _Strikes] = {}  # By slot, so that a later lease replaces an earlier one.
+
+    def begin_round(self, replicas: Sequence[Members], *, merged: Collection[Members]) -> None:
+        """Give each replica its baselines for a round, and start the round's curves. A second call does no harm.
+
+        A replica that was merged keeps its baselines. Any other copies those of a random merged replica, or without
+        one, those of the replica with which it shares the most workers.
+
+        Args:
+            merged: The replicas that the newest record has merged.
+        """
+        donors = [replica for members, replica in self._replicas.items() if members in merged]
+        for donor in donors:
+            donor.strike_outs.clear()
+        current = {}
+        for members in replicas:
+            is_intact = members in merged and members in self._replicas
+            current[members] = self._replicas[members] if is_intact else self._inherit(members, donors)
+            current[members].curves.begin_round()
+        # Some former replicas are kept, for the workers that wait for a neighbour and for a second call.
+        former = sorted(
+            (members for members in self._replicas if members not in current), key=lambda m: m not in merged
+        )
+        self._replicas = current | {members: self._replicas[members] for members in former[: self._num_replicas]}
+
+    def choose_microbatches(self, count: int) -> list[int]:
+        """Return the ascending indices of the microbatches to read, of a step that has `count`. Keep them secret."""
+        return sorted(secrets.SystemRandom().sample(range(count), math.ceil(count / _MICROBATCHES_PER_READ)))
+
+    def observe(self, members: Members, cursor: int, tensors: BoundaryTensors, last_weights: Tensor) -> Outlier | None:
+        """Check one microbatch of a counted step, and count a strike against the sender of its first outlier.
+
+        Args:
+            members: One of the replicas of `begin_round`.
+            cursor: The replica's cursor of this step.
+            last_weights: The last stage's trained weights at the start of the round: fp32, shape [N].
+
+        Returns:
+            The newest flag of a worker of this replica that has MAX_STRIKES strikes, or None without such a worker.
+        """
+        replica = self._replicas[members]
+        for observation in self._boundaries.observe(replica.detector, tensors, last_weights):
+            tensor = _TENSOR_NAMES[observation.direction]
+            replica.curves.add(cursor, tensor, observation)
+            worker = members[observation.stage]
+            strikes = self._find_strikes(worker)
+            if observation.is_flagged:
+                outlier = Outlier(observation.stage, *replica.curves.explain_flag(tensor, observation))
+                self._strikes[worker.slot] = strikes or _Strikes(worker, outlier)
+                self._strikes[worker.slot].add_flag(cursor, outlier)
+            elif strikes and observation.status != "tainted":
+                strikes.add_pass(cursor)
+
+        for strikes in filter(None, map(self._find_strikes, members)):
+            if strikes.count >= MAX_STRIKES:
+                if members not in replica.strike_outs:
+                    replica.strike_outs = [*replica.strike_outs, members][-_MAX_STRIKE_OUTS:]
+                return strikes.outlier
+        return None
+
+    def make_learner(self) -> Learner:
+        """Return a learner for one replay."""
+        return Learner(self._boundaries)
+
+    def pass_replay(self, members: Members, learner: Learner) -> None:
+        """Clear the strikes of a replica whose replay has passed, and rebuild the baselines of its successor.
+
+        A successor that was merged meanwhile keeps its baselines, because they fit and are newer.
+        """
+        for strikes in filter(None, map(self._find_strikes, members)):
+            del self._strikes[strikes.worker.slot]
+        for replica in self._replicas.values():
+            if members in replica.strike_outs:
+                replica.detector.rebuild_baselines(learner.detector)
+
+    def summarize(self, replicas: Iterable[Members]) -> tuple[EmaHistory, ...]:
+        """Return this round's curves of some replicas of `begin_round`. See `ema_curves.summarize_curves`."""
+        return summarize_curves(self._replicas[members].curves for members in replicas)
+
+    def to_bytes(self) -> bytes:
+        """Return the baselines and the strikes, without the curves. Each replica takes up to about 2 MB."""
+        replicas = [
+            (_pack(members), replica.detector.state_dict(), [_pack(struck) for struck in replica.strike_outs])
+            for members, replica in self._replicas.items()
+        ]
+        strikes = [
+            (astuple(own.worker), own.outlier.stage, own.outlier.details, own.count, own.cursor, own.clean_steps)
+            for own in self._strikes.values()
+        ]
+        file = io.BytesIO()
+        torch.save((replicas, strikes), file)
+        return blake3.blake3(file.getvalue()).digest() + file.getvalue()
+
+    def load(self, data: bytes) -> None:
+        """Replace the state with a result of `to_bytes`. Call `begin_round` next.
+
+        Raises:
+            MalformedError: The bytes are damaged. The check is then unchanged.
+        """
+        digest, content = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
+        if blake3.blake3(content).digest() != digest:
+            raise MalformedError("the saved state of the EMA check is damaged")
+        try:
+            saved_replicas, saved_strikes = torch.load(io.BytesIO(content), weights_only=True)
+            replicas = {_unpack(members): _load_replica(*rest) for members, *rest in saved_replicas}
+            strikes = [
+                _Strikes(LeaseId(*worker), Outlier(stage, details, None), *counts)
+                for worker, stage, details, *counts in saved_strikes
+            ]
+        except (EOFError, RuntimeError, TypeError, ValueError, pickle.UnpicklingError):
+            raise MalformedError("the saved state of the EMA check has an unknown format") from None
+        self._replicas = replicas
+        self._strikes = {own.worker.slot: own for own in strikes}
+
+    def _inherit(self, members: Members, donors: Sequence[_Replica]) -> _Replica:
+        if not self._replicas:
+            return _Replica()
+        # Among equals, `max` takes the first, which is the newest.
+        predecessor = self._replicas[max(self._replicas, key=lambda other: len(set(other) & set(members)))]
+        detector = _make_detector()
+        detector.load_state_dict((secrets.choice(donors) if donors else predecessor).detector.state_dict())
+        return _Replica(detector, list(predecessor.strike_outs), copy.deepcopy(predecessor.curves))
+
+    def _find_strikes(self, worker: LeaseId) -> _Strikes | None:
+        strikes = self._strikes.get(worker.slot)
+        return strikes if strikes and strikes.worker == worker else None
+
+
+def _pack(members: Members) -> list[tuple[int, int]]:
+    return [(worker.slot, worker.lease) for worker in members]
+
+
+def _unpack(members: Iterable[tuple[int, int]]) -> Members:
+    return tuple(LeaseId(*worker) for worker in members)
+
+
+def _load_replica(state_dict: dict[str, Any], strike_outs: Iterable[Iterable[tuple[int, int]]]) -> _Replica:
+    replica = _Replica(strike_outs=[_unpack(members) for members in strike_outs])
+    replica.detector.load_state_dict(state_dict)
+    return replica

@@ -1,0 +1,123 @@
+"""Replicas of pipelines take local steps, with real workers, verifier, coordinator and contracts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from lab.bench.programs import post_job
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.market import NO_UPDATE, LeaseId
+from sentinel_market.protocol.messages import LocalStepMessage
+from sentinel_market.protocol.settlement import StepTotals
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+from testbed.market import make_spec
+from testbed.models import chats, load_test_model, write_model
+from testbed.network import COORDINATOR, PASSWORD, SUBMITTER, WITHOUT_FEES, LabNetwork
+from tests.e2e.test_killed import assert_exact
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(autouse=True)
+def _one_thread(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    """Gradients have the same bits only with the same number of threads."""
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(1)
+
+
+def wait_until(network: LabNetwork, condition: Callable[[], object]) -> None:
+    while not condition():
+        # A program that loses the coordinator while it starts exits, and its service manager restarts it.
+        for name in network.identities.keys() & network.pids().keys():
+            if network.exit_code(name) == CoordinatorUnavailableError.exit_code:
+                network.restart(name)
+        network.require_alive()
+        time.sleep(0.1)
+
+
+def start_job(network: LabNetwork, spec: JobSpec) -> str:
+    job_id = post_job(network, spec, chats().to_bytes())
+    network.start_verifiers()
+    for slot in range(spec.num_slots):
+        network.start_worker(f"worker-{slot}", options=["--slot", str(slot)])
+    return job_id
+
+
+def assert_no_traceback(folder: Path) -> None:
+    assert not [log.name for log in folder.rglob("*.log") if "Traceback" in log.read_text()]
+
+
+def test_two_replicas_of_three_stages_end_with_the_bits_of_a_local_run(tmp_path: Path) -> None:
+    model = load_test_model(write_model(tmp_path / "model", changes={"num_hidden_layers": 3}))
+    rounds = RoundsSection(steps=4, seconds=60)
+    spec = make_spec(model, steps=48, stages=3, replicas=2, local_steps=4, rounds=rounds)
+
+    with LabNetwork(tmp_path / "network") as network:
+        market = network.reader.market
+        job_id = start_job(network, spec)
+        wait_until(network, lambda: market.get_job(job_id).is_settled)
+
+        job = market.get_job(job_id)
+        records = market.list_records(job)
+        assert job.payroll.steps == StepTotals(released=3 * 48)
+        assert any(len(record.work) == 6 for record in records)
+        assert not any(record.dropped for record in records)
+        assert_exact(network, spec, job)
+    assert_no_traceback(tmp_path)
+
+
+@pytest.mark.soak
+def test_a_job_survives_a_killed_stage_and_restarts_in_the_middle_of_rounds(tmp_path: Path) -> None:
+    model = load_test_model(write_model(tmp_path / "model", changes={"num_hidden_layers": 3}))
+    rounds = RoundsSection(steps=50, seconds=600)  # Only a full round, or an accident, ends a round.
+    spec = make_spec(model, steps=200, stages=3, local_steps=50, eval_steps=200, learning_rate=3e-4, rounds=rounds)
+    victim = LeaseId(1, 1)
+
+    with LabNetwork(tmp_path / "network", options={**WITHOUT_FEES, "contact_seconds": 20}) as network:
+        market = network.reader.market
+        job_id = start_job(network, spec)
+        key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
+
+        def wait_for_step(cursor: int) -> None:
+            """Wait until a stage has signed this step, and check that its round is not recorded yet."""
+            with CoordinatorClient(network.url, network.reader.domain, key) as coordinator:
+                position = 0
+                while True:
+                    network.require_alive()
+                    page = coordinator.read_feed(job_id, after=position, wait=1)
+                    position = page.position
+                    messages = [signed.message for signed in page.messages]
+                    if any(isinstance(message, LocalStepMessage) and message.cursor >= cursor for message in messages):
+                        break
+            assert market.get_job(job_id).recorded_steps < cursor
+
+        for cursor, name in ((10, COORDINATOR), (60, network.verifier_names[0])):
+            wait_for_step(cursor)
+            network.kill(name)
+            network.restart(name)
+        wait_for_step(110)
+        network.kill("worker-1")
+        network.start_worker("successor", options=["--slot", "1"])
+        wait_until(network, lambda: market.get_job(job_id).is_settled)
+
+        job = market.get_job(job_id)
+        records = market.list_records(job)
+        [accident] = [record for record in records if record.dropped]
+        assert accident.dropped == (victim,)
+        assert [work.newest_update == NO_UPDATE for work in accident.work] == [False, True, False]
+        lost_steps = accident.work[1].steps
+        assert 10 <= lost_steps < 50
+        assert job.payroll.steps == StepTotals(released=3 * 200 - lost_steps, burnt=lost_steps)
+        assert records[-1].work[1].worker == LeaseId(1, 2)
+        for name in ("worker-0", "worker-1", "worker-2"):
+            assert network.reader.vault.get_account(network.identities[name].account).stake == network.stake
+    assert_no_traceback(tmp_path)

@@ -1,0 +1,135 @@
+"""The relay's store and its limits, without a server."""
+
+from __future__ import annotations
+
+import contextlib
+import tracemalloc
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.payloads import max_output_bytes
+from sentinel_market.protocol.limits import MAX_STEP_TENSORS
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.relay import (
+    KEEP_TENSOR_SECONDS,
+    MAX_DIGESTS_BYTES,
+    RelayDigests,
+    TensorKey,
+    join_digests,
+    max_tensor_bytes,
+)
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import SpecError
+from testbed.in_memory import ManualClock
+from testbed.small_job import DIGEST, make_spec
+
+SPEC = make_spec(stages=3, replicas=2, local_steps=4, batch_size=4, microbatch_size=2)
+KEY = TensorKey(DIGEST, 0, 0, "forward", 0)
+
+
+def put(store: RelayStore, key: TensorKey, data: bytes = b"tensor", job_id: str = "job") -> None:
+    store.put(job_id, key, data, digest=digest_blob(data), sender="sender")
+
+
+def count_room(store: RelayStore, held: contextlib.ExitStack, job_id: str, sender: str, size: int) -> int:
+    """Reserve `size` bytes until there is no room, and return the sum."""
+    total = 0
+    with contextlib.suppress(RelayFullError):
+        while True:
+            held.enter_context(store.reserve(job_id, SPEC, sender, size))
+            total += size
+    return total
+
+
+@pytest.mark.parametrize("training", [{}, {"precision": "bf16"}, {"activation_bits": 4}, {"microbatch_size": 64}])
+def test_the_size_limit_is_the_engines(training: dict[str, Any]) -> None:
+    spec = make_spec(stages=2, **training)
+    assert max_tensor_bytes(spec) == max_output_bytes(SimpleNamespace(section=spec.model), training_config(spec))
+
+
+def test_the_joined_digest_depends_on_the_order() -> None:
+    first, second = digest_blob(b"first"), digest_blob(b"second")
+    assert join_digests([first, second]) == digest_blob(bytes.fromhex(first + second)) != join_digests([second, first])
+
+
+def test_the_digests_of_any_valid_jobs_step_fit_the_clients_limit() -> None:
+    keys = [TensorKey(DIGEST, 0, 127 - index // 4096, "backward", index % 4096) for index in range(MAX_STEP_TENSORS)]
+    digests = RelayDigests.from_keys(dict.fromkeys(keys, DIGEST), uptime=2**52)
+    assert len(digests.to_bytes()) <= MAX_DIGESTS_BYTES
+
+    model = replace(SPEC.model, num_layers=10)
+    shape = {"model": model, "replicas": 2, "local_steps": 2, "batch_size": 4096, "microbatch_size": 1}
+    make_spec(stages=9, **shape).checked()
+    with pytest.raises(SpecError, match="larger microbatches"):
+        make_spec(stages=10, **shape).checked()
+
+
+def test_a_step_expires_a_minute_after_the_message_of_its_last_stage() -> None:
+    clock = ManualClock()
+    store = RelayStore(clock.now, max_bytes=10**9)
+    put(store, KEY)
+    for slot in (0, 1, 1, 4):
+        store.note_step("job", KEY.run, 0, LeaseId(slot, 1), num_stages=3)
+    clock.advance(10 * KEEP_TENSOR_SECONDS)
+    store.note_step("job", KEY.run, 0, LeaseId(2, 1), num_stages=3)
+    clock.advance(KEEP_TENSOR_SECONDS - 1)
+    assert store.get("job", KEY) == b"tensor"
+    clock.advance(1)
+    assert store.get("job", KEY) is None
+
+
+def test_a_stop_expires_the_whole_run_with_its_later_tensors_and_keeps_the_digests() -> None:
+    clock = ManualClock()
+    store = RelayStore(clock.now, max_bytes=10**9)
+    keys, other_run = [KEY._replace(cursor=cursor) for cursor in range(3)], KEY._replace(run="other")
+    put(store, other_run)
+    put(store, keys[0])
+    store.note_stop("job", KEY.run)
+    clock.advance(KEEP_TENSOR_SECONDS - 1)
+    put(store, keys[1])
+    assert store.get("job", keys[0]) == b"tensor"
+    clock.advance(1)
+    put(store, keys[2])
+    assert [store.get("job", key) for key in [*keys, other_run]] == [None, None, None, b"tensor"]
+    assert all(store.get_digests("job", KEY.run, key.cursor).find(0, "forward", 0) for key in keys)
+
+    store.note_stop("job", other_run.run)
+    for run in (KEY.run, other_run.run):
+        store.delete_run("job", run)
+    clock.advance(KEEP_TENSOR_SECONDS)
+    store.expire()
+    assert store.used_bytes == 0
+
+
+def test_a_quota_is_two_steps_or_what_fits_for_all_slots_up_to_256_mb() -> None:
+    size = max_tensor_bytes(SPEC)
+    cases = [(24 * size, size, 8 * size), (1200 * 10**6, 10**6, 100 * 10**6), (10**10, 10**6, 256 * 10**6)]
+    for max_bytes, upload_bytes, quota in cases:
+        with contextlib.ExitStack() as held:
+            store = RelayStore(ManualClock().now, max_bytes=max_bytes)
+            assert count_room(store, held, "job", "sender", upload_bytes) == quota
+
+
+def test_a_greedy_job_takes_at_most_half_of_the_free_memory() -> None:
+    store = RelayStore(ManualClock().now, max_bytes=96 * 10**6)
+    with contextlib.ExitStack() as held:
+        taken = [sum(count_room(store, held, job_id, str(lease), 10**6) for lease in range(20)) for job_id in "abc"]
+    assert taken == [48 * 10**6, 24 * 10**6, 12 * 10**6]
+    assert store.used_bytes == 0
+
+
+def test_tiny_tensors_use_no_more_memory_than_the_cap_counts() -> None:
+    store = RelayStore(ManualClock().now, max_bytes=10**9)
+    tracemalloc.start()
+    try:
+        for cursor in range(1000):
+            put(store, KEY._replace(run=digest_blob(b"run"), cursor=cursor), bytes(2))
+        allocated_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert allocated_bytes <= store.used_bytes

@@ -1,0 +1,142 @@
+"""The quote of a pipeline with local steps, which is replayed whole and sends its tensors through a relay."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lab.bench.price_table import make_job_request
+from lab.bench.swarm_price import make_swarm_request
+from sentinel_market.engine.config.spec import TrainSpec
+from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.judges import judging_seconds
+from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.protocol.costs import storage
+from sentinel_market.protocol.job import JobSpec, PortableSection
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.planning.hyperparameters import choose_local_steps
+from sentinel_market.utils.errors import SpecError
+from sentinel_market.verification.evidence_folder import max_tensors_bytes
+from tests.unit.submitter.support import PORTABLE
+
+STAGES, REPLICAS = 4, 2
+
+
+def make_request(**options: Any) -> JobRequest:
+    options = {"stages": STAGES, "replicas": REPLICAS, "batch_size": 32, "microbatch_size": 4} | options
+    request = make_swarm_request("0.6B", link={}, verifier_gb=64, **options)
+    online = (*request.market.list_online("verifier"), *request.market.list_online("worker")[: STAGES * REPLICAS])
+    return replace(request, market=replace(request.market, online=online))
+
+
+@pytest.fixture(scope="module")
+def plan() -> JobPlan:
+    return plan_job(make_request(local_steps=40, compute_class=None))
+
+
+@pytest.fixture(autouse=True)
+def forget_memory_plans() -> None:
+    list_memory_plans.cache_clear()  # A mutant must not get the plans of the original code.
+
+
+def with_training(spec: JobSpec, **changes: Any) -> JobSpec:
+    return replace(spec, training=replace(spec.training, **changes))
+
+
+def in_one_stage(spec: JobSpec) -> JobSpec:
+    return replace(spec, parallelism=replace(spec.parallelism, stages=1))
+
+
+def device_bytes(spec: TrainSpec, *, is_verifier: bool) -> int:
+    return list_memory_plans(spec, on_gpu=True, is_verifier=is_verifier)[0].device_bytes
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": "muon"}, {"optimizer": "adamw", "bits": 1}])
+def test_a_pipeline_gets_local_steps_like_any_other_swarm(options: dict[str, Any]) -> None:
+    spec = plan_job(make_request(steps=400, **options)).spec
+    assert (spec.parallelism.stages, spec.training.optimizer) == (STAGES, options.get("optimizer", "muon"))
+    assert spec.training.has_local_steps
+
+
+def test_a_local_run_chooses_the_same_local_steps_with_and_without_stages(plan: JobPlan) -> None:
+    request = make_request(steps=400)
+    whole = replace(plan.workload, parallelism=in_one_stage(plan.spec).parallelism)
+    assert [choose_local_steps(item, request.shape, request.options) for item in (plan.workload, whole)] == [10, 10]
+
+
+def test_a_pipeline_names_one_class(plan: JobPlan) -> None:
+    assert (plan.spec.training.local_steps, plan.spec.portable) == (40, None)
+    mixed = replace(plan.spec, portable=PortableSection(compute_class=PORTABLE, local_steps=20))
+    in_one_stage(mixed).checked()
+    with pytest.raises(SpecError, match="only a job of one stage can name two classes"):
+        mixed.checked()
+
+
+@pytest.mark.parametrize("days", [2, 20])
+def test_the_stake_is_a_days_pay_of_a_replica_and_at_most_the_slots_whole_pay(plan: JobPlan, days: int) -> None:
+    request = make_request()
+    steps = int(plan.spec.training.steps * days * 86_400 / plan.seconds)
+    resized = replace(plan, spec=with_training(plan.spec, steps=steps))
+    terms = plan_terms(resized, request.options, request.market)
+    assert terms.stake == pytest.approx(terms.slot_pay * min(1, STAGES / days), rel=0.02)
+
+
+def test_a_worker_holds_one_stage_and_a_verifier_or_a_judge_all(plan: JobPlan) -> None:
+    spec = plan.spec
+    worker_bytes, verifier_bytes = (device_bytes(spec, is_verifier=is_verifier) for is_verifier in (False, True))
+    with_adamw = with_training(spec, optimizer="adamw")  # It has 3 more bytes of moments for a hidden weight.
+    moments_bytes = 3 * spec.model.num_layers * spec.model.layer_trained
+
+    assert device_bytes(with_adamw, is_verifier=False) - worker_bytes == pytest.approx(moments_bytes / STAGES, rel=0.02)
+    assert device_bytes(with_adamw, is_verifier=True) - verifier_bytes == pytest.approx(moments_bytes, rel=0.02)
+    small = plan.workload.worker.model_copy(update={"gpu_bytes": worker_bytes})
+    assert machines.find_worker_shortage(spec, small) is None
+    assert "GPU memory" in str(machines.find_judge_shortage(spec, small))
+
+
+def test_only_a_whole_model_streams_its_trained_layers(plan: JobPlan) -> None:
+    for spec, streams in ((plan.spec, False), (in_one_stage(plan.spec), True)):
+        assert (list_memory_plans(spec, on_gpu=True, is_verifier=False)[-1].group != RESIDENT) == streams
+
+
+def test_a_judge_replays_and_downloads_as_much_as_for_the_model_in_one_stage(plan: JobPlan) -> None:
+    spec = with_training(plan.spec, local_steps=1000)
+    whole = in_one_stage(spec)
+    seconds = [judging_seconds(machines.workload_on(job, plan.verifier.machine), job) for job in (spec, whole)]
+    weights_bytes = 4 * spec.model.trained_in_stage(stages=1)
+    messages_bytes = 1000 * (storage.MESSAGE_BYTES + 256)
+
+    assert seconds[0] == pytest.approx(seconds[1], rel=0.3)
+    assert storage.evidence_bytes(spec) > weights_bytes + weights_bytes // STAGES + messages_bytes
+    assert max_tensors_bytes(spec) == max_tensors_bytes(whole) + messages_bytes
+
+
+def test_the_storage_has_a_message_for_each_stage_and_step_and_no_tensors(plan: JobPlan) -> None:
+    spec = plan.spec
+    planned = storage.plan_storage(spec)
+    num_rounds = math.ceil(spec.training.steps / storage.min_update_steps(spec))
+    # One replica may take all steps, and lose every second round. A round has an update, a stop and a spare step.
+    assert planned.worker.messages >= 2 * (spec.training.steps + 3 * num_rounds)
+    assert planned.workers.messages >= STAGES * (spec.training.steps + 3 * num_rounds)
+    assert planned.verifier.messages >= storage.plan_storage(in_one_stage(spec)).verifier.messages + num_rounds
+
+    larger = with_training(spec, batch_size=2 * spec.training.batch_size)
+    assert storage.plan_storage(larger).worker.messages == planned.worker.messages
+    assert storage.plan_storage(larger).worker.size == pytest.approx(planned.worker.size, rel=0.01)
+    assert storage.worker_disk_bytes(spec) < storage.worker_disk_bytes(in_one_stage(spec)) / 2
+
+
+@pytest.mark.parametrize(
+    ("options", "has_local_steps"),
+    [({}, True), ({"replicas": 2}, True), ({"local_steps": 1}, False), ({"round_steps": 4}, False)],
+)
+def test_a_pipeline_takes_local_steps_by_default(options: dict[str, int], has_local_steps: bool) -> None:
+    plan = plan_job(make_job_request("Llama-3.1-8B", stages=2, steps=40, **options))
+
+    assert plan.spec.training.has_local_steps == has_local_steps

@@ -1,0 +1,84 @@
+"""A single replica with local steps has the rounds and the pay periods of any other swarm."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.session import find_periods_file
+from sentinel_market.protocol.settlement import StepTotals
+from sentinel_market.utils.errors import ConfigError
+from testbed.honest import train_on_records
+from testbed.in_memory import JOB
+from testbed.scripted_job import FIRST, StartJob
+from tests.unit.verifier.pay import NUDGE, TWO_ROUNDS, passed, read_pay
+from tests.unit.worker.holder import make_availability
+from verifier.jobs.table import JobTable, _find_transaction
+
+pytestmark = pytest.mark.usefixtures("keeps_first")
+
+ALONE: dict[str, Any] = TWO_ROUNDS | {"replicas": 1, "steps": 40}
+"""A period is due after two rounds."""
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_each_round_applies_its_update_without_momentum(start_job: StartJob, optimizer: str) -> None:
+    job = start_job(**ALONE, optimizer=optimizer)
+    [model] = job.build_stages()
+    for cursor in (0, 2):
+        [before] = job.rebuild()
+        batch = train_batch(job.spec, job.corpus, 0, cursor)
+        update = compute_update(model, before.weights, batch, config=training_config(job.spec)).gradient.dequantize()
+        job.train_round()
+        [after] = job.rebuild()
+        assert (before.weights - update - after.weights).norm() < 0.02 * update.norm()  # The merge quantizes again.
+    assert after.digest() == train_on_records(job.spec, job.corpus, job.records, [model])[0].digest()
+
+
+def test_pay_is_held_until_its_period_has_passed(start_job: StartJob) -> None:
+    job = start_job(**ALONE)
+    job.train_round()
+    assert (read_pay(job), passed(job)) == (StepTotals(held=2), [])
+    job.train_round()
+    assert (read_pay(job), len(passed(job))) == (StepTotals(released=4), 1)
+
+
+def test_a_false_update_is_merged_and_then_freezes_the_pay(start_job: StartJob) -> None:
+    job = start_job(**ALONE)
+    job.train(lies={0: NUDGE})
+    job.train_round()
+    assert read_pay(job) == StepTotals(frozen=4)
+    assert job.snapshot.job.payroll.false_updates == 1
+    assert [finding.accused for finding in job.findings] == [FIRST]
+
+
+def test_a_worker_that_leaves_keeps_its_stake_reserved_for_its_last_update(start_job: StartJob) -> None:
+    job = start_job(**ALONE)
+    job.chain.deployment.min_hold_period = 0
+    job.chain.leave_slot(JOB, FIRST)
+    assert job.workers[FIRST].reservable_stake() == 0
+
+
+def test_held_pay_is_not_released_without_a_replay_even_if_its_periods_are_lost(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(**ALONE)
+    job.train_round()
+    find_periods_file(job.party, JOB).unlink()
+    monkeypatch.setattr("verifier.jobs.table.inspect_job", Mock(side_effect=ConfigError("the model is gone")))
+
+    with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:
+        table.refresh(job.chain.confirmed_block())
+        entry = table._entries[JOB]
+        assert not entry.has_audited_pay
+        with suppress(ConfigError):
+            table._inspect(entry, 0.0, job.party)
+        assert _find_transaction(entry) is None
+        assert not table._can_settle(entry.job)

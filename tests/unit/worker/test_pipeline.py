@@ -1,0 +1,192 @@
+"""The first stage of a pipeline with local steps, beside a scripted last stage and a verifier's loop."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, UpdateMessage
+from sentinel_market.protocol.relay import TensorKey
+from sentinel_market.protocol.settlement import StepTotals
+from testbed.in_memory import JOB
+from testbed.models import load_test_model
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob
+from tests.support.quantized import write_wide_model
+from tests.unit.verifier.pay import read_pay
+from tests.unit.worker.holder import Holder
+from tests.unit.worker.test_swarm import make_member, run_before
+
+pytestmark = pytest.mark.slow
+
+LAST = LeaseId(1, 1)
+STEPS = 4
+TIMED = replace(ROUNDS, seconds=40)
+
+
+class LastStage:
+    """Plays the last stage. It answers a step once the relay has the activations, and delivers after the last.
+
+    Attributes:
+        answers: Whether it answers the step with this index.
+    """
+
+    def __init__(self, job: ScriptedJob) -> None:
+        self.answers: Callable[[int], bool] = lambda _: True
+        self.pipeline = job.begin_pipeline()
+        self._job = job
+        self._has_delivered = False
+
+    def has_activations(self) -> bool:
+        pipeline = self.pipeline
+        keys = [TensorKey(pipeline.plan.run, pipeline.num_steps, 0, "forward", index) for index in range(2)]
+        return all(self._job.storage.relay.has_key(JOB, key) for key in keys)
+
+    def move(self) -> None:
+        job, pipeline = self._job, self.pipeline
+        time.sleep(0.01)  # The worker's threads put and get the tensors.
+        if self._has_delivered:
+            job.wait_for_record()
+        elif updates := job.messages(UpdateMessage):
+            pipeline.deliver([1], steps=updates[0].steps)
+            self._has_delivered = True
+            job.settle()
+        elif self.has_activations() and self.answers(pipeline.num_steps):
+            pipeline.step(
+                change=lambda message: message if message.worker == LAST else None,
+                put=lambda key, data: data if key.stage == 1 else None,
+            )
+
+
+def start(model: ModelSection, folder: Path, **options: Any) -> ScriptedJob:
+    """Return a job whose only round is replayed."""
+    settings = {"stages": 2, "local_steps": STEPS, "microbatch_size": 1, "num_audits": 100, "rounds": TIMED}
+    return ScriptedJob(model, folder, **settings | options).start()
+
+
+def hold(job: ScriptedJob) -> Holder:
+    """Return the worker, with a model of its own that keeps its forward passes."""
+    holder = Holder(job)
+    is_portable = job.spec.compute_class.is_portable
+    holder.stage._model = StageModel(job.spec.model, 0, 2, portable=is_portable, max_kept=1)
+    return holder
+
+
+def assert_released(job: ScriptedJob, steps: int) -> None:
+    job.settle()
+    assert [read_pay(job, lease) for lease in (FIRST, LAST)] == [StepTotals(released=steps)] * 2
+    assert not job.dropped
+
+
+@pytest.mark.parametrize("is_portable", [False, True], ids=["native", "portable"])
+@pytest.mark.parametrize("method", ["lora", "qlora", "full"])
+def test_its_steps_pass_the_replay_of_the_whole_replica(
+    lora: ModelSection, full: ModelSection, tmp_path: Path, method: str, is_portable: bool
+) -> None:
+    model = {"lora": lora, "full": full}.get(method)
+    model = model or load_test_model(write_wide_model(tmp_path / "model"), quantization="nf4")
+    job = start(model, tmp_path, activation_bits=4, compute_class=portable_class() if is_portable else None)
+    holder = hold(job)
+    holder.train(LastStage(job).move, make_member(holder))
+
+    assert_released(job, STEPS)
+    assert not job.messages(StopMessage)
+
+
+def test_it_stops_in_the_middle_of_a_step_which_leaves_no_trace(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path)
+    holder, last = hold(job), LastStage(job)
+    last.answers = lambda step: step < 2
+
+    def move() -> None:
+        if last.pipeline.num_steps == 2 and last.has_activations() and not job.messages(StopMessage):
+            job.clock.advance(1)
+        last.move()
+
+    began_at = job.clock.now()
+    stopped_at = []
+    run_before(holder.stage, "compute_pseudo_gradient", lambda: stopped_at.append(job.clock.now()))
+    holder.train(move, make_member(holder))
+
+    assert_released(job, 2)
+    assert TIMED.seconds / 2 <= stopped_at[0] - began_at < TIMED.seconds
+
+
+def test_it_does_not_apply_a_step_whose_message_follows_a_stop(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path)
+    holder, last = hold(job), LastStage(job)
+    step = last.pipeline.step
+
+    def stop_before_signing(**options: Any) -> None:
+        if last.pipeline.num_steps != 1:
+            return step(**options)
+        step(**options | {"change": lambda _: None})  # The worker gets its gradients, and signs.
+        return None
+
+    def move() -> None:
+        own = [message for message in job.messages(LocalStepMessage) if message.worker == FIRST]
+        if len(own) == 2 and not job.messages(StopMessage):
+            job.clock.advance(TIMED.seconds // 3)
+            last.pipeline.stop(stage=1)
+        last.move()
+
+    last.pipeline.step = stop_before_signing
+    holder.train(move, make_member(holder))
+
+    assert_released(job, 1)
+
+
+def test_it_puts_its_tensors_again_after_a_restart_of_the_relay(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path, rounds=ROUNDS)
+    job.wait(5)
+    holder, last = hold(job), LastStage(job)
+    restarts = []
+
+    def restart_once(step: int) -> bool:
+        if step == 1 and not restarts:
+            job.storage.restart_relay()
+            job.clock.advance(10)
+            restarts.append(step)
+            return False
+        return True
+
+    last.answers = restart_once
+    holder.train(last.move, make_member(holder))
+
+    assert restarts
+    assert_released(job, STEPS)
+
+
+def test_a_restarted_worker_computes_the_round_again_from_the_relay(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path)
+    last = LastStage(job)
+    last.pipeline.step(2)  # The worker's earlier process has taken these steps.
+    holder = hold(job)
+    holder.train(last.move, make_member(holder))
+
+    assert_released(job, STEPS)
+
+
+def test_nan_stops_the_replica_and_the_earlier_steps_are_delivered(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path)
+    holder, last = hold(job), LastStage(job)
+
+    def overflow() -> None:
+        if holder.stage.cursor == 2:
+            job.clock.advance(TIMED.seconds // 3)
+            raise NonFiniteError("it overflows")
+
+    run_before(holder.stage, "run_microbatches", overflow)
+    holder.train(last.move, make_member(holder))
+
+    assert [message.has_diverged for message in job.messages(StopMessage)] == [True]
+    assert_released(job, 2)
