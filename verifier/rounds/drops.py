@@ -71,10 +71,11 @@ class DropCheck:
 
         for tracker in self._trackers:
             awaited = None if _owes_updates(tracker) else self.find_wait(tracker)
-            if caught.keys().isdisjoint(
-                tracker.members
-            ):  # Otherwise no step is recorded, and a drop may cost a deposit.
-                drops |= tracker.drops
+            # Beside a caught worker no step is recorded, so a drop would cost a worker without pay its deposit.
+            is_recorded = caught.keys().isdisjoint(tracker.members)
+            for worker, reason in tracker.drops.items():
+                if is_recorded or snapshot.leases[worker].earned:
+                    drops[worker] = reason
             if tracker.fault is not None:
                 drops[tracker.members[tracker.fault.stage]] = tracker.fault.to_drop()
             elif awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):

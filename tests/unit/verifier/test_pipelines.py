@@ -15,6 +15,7 @@ from sentinel_market.protocol.market import NO_UPDATE, LeaseId
 from sentinel_market.protocol.messages import (
     BoundaryDigests,
     DivergedMessage,
+    Reason,
     RoundMessage,
     VerifierStopMessage,
     collect_drops,
@@ -27,6 +28,7 @@ from testbed.in_memory import CONTACT_SECONDS
 from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob, overflow, scale
 from testbed.scripted_pipeline import ChangeMessage, ScriptedPipeline
 from tests.unit.verifier.pay import finish_replays, hold_replays, read_pay, skip_time
+from verifier.rounds.drops import DropCheck
 
 pytestmark = pytest.mark.usefixtures("toy_model")
 
@@ -700,6 +702,24 @@ def test_a_lie_that_strikes_the_next_stage_gets_the_liar_slashed(start_job: Star
 
     assert list_drops(job).get(MIDDLE) is (Cause.STRUCK if audit == "sample" else None)
     assert_only_slashable(job, FIRST)
+    assert not job.chain.get_lease(job.id, MIDDLE).burnt
+
+
+@pytest.mark.parametrize("has_earned", [True, False])
+def test_a_struck_worker_beside_a_caught_one_is_dropped_only_if_that_costs_no_deposit(
+    start_job: StartJob, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, has_earned: bool
+) -> None:
+    job = warm_up(start_job) if has_earned else start_job(**JOB)
+    request.getfixturevalue("strikes_the_middle")
+    pipeline = begin(job)
+    pipeline.step()
+    job.settle()
+    pipeline.deliver()
+    monkeypatch.setattr(DropCheck, "find_caught", lambda _: {FIRST: Reason(cause=Cause.FAULT)})
+    job.settle()
+
+    assert FIRST in job.dropped
+    assert (MIDDLE in job.dropped) == has_earned
     assert not job.chain.get_lease(job.id, MIDDLE).burnt
 
 
