@@ -52,10 +52,10 @@ def hanging_trainer(cursor: int, wake: threading.Event) -> type[StageTrainer]:
     """Return a trainer that stands still at a step until `wake` is set."""
 
     class Hanging(StageTrainer):
-        def load_weights(self, weights: Tensor) -> None:
+        def compute_outputs(self, *args: Any) -> list[MicrobatchOutput]:
             if self.cursor is not None and self.cursor >= cursor:
                 wake.wait()
-            super().load_weights(weights)
+            return super().compute_outputs(*args)
 
     return Hanging
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from torch import Tensor
+import torch
 
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
@@ -145,10 +145,6 @@ def list_gpu(market: Market, device: str, hourly_price: int, name: str, *, role:
     return party
 
 
-def inflate(gradient: Tensor) -> Tensor:
-    return gradient * 300
-
-
 def test_all_views_follow_a_live_network(
     market: Market, browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,7 +161,8 @@ def test_all_views_follow_a_live_network(
     market.start_verifier(verifier, policy=replace(policy, name="north-lab"))
     market.start_verifier(judge)
     model = load_test_model(write_model(tmp_path / "tiny-llama"))
-    spec = make_spec(model, steps=40, stages=2, num_audits=0, rounds=RoundsSection(steps=5))
+    rounds = RoundsSection(steps=5, seconds=1200, step_seconds=300)  # A worker stands still while the page is read.
+    spec = make_spec(model, steps=40, stages=2, local_steps=5, num_audits=0, rounds=rounds)
     job_id = market.post(replace(spec, name="support-chats"), verifier, start_fee=UNIT // 100)
     rounds = RoundsSection(steps=50, step_seconds=10)
     large = make_spec(LARGE_MODEL, steps=1000, replicas=2, precision="bf16", rounds=rounds)
@@ -174,24 +171,48 @@ def test_all_views_follow_a_live_network(
     gpu_verifier = market.verifier()
     accept_job(market.post(large, gpu_verifier, price=UNIT // 2000), gpu_verifier)
     honest = market.start_worker(job=1, slot=0, policy=replace(policy, name="attic-rig"))
-    liar = lying_trainer("input_gradient", inflate, steps=range(24, 40))
+    liar = lying_trainer("input_gradient", torch.neg, steps=range(22, 40))  # Its third strike ends the fifth round.
     cheat = market.start_worker(job=1, slot=1, trainer=liar).party
 
     url = market.coordinator.url
     browser.run("open", f"{url}/#/job/1")
-    browser.run("waitForText", "20 of 40", "Waiting for workers in 1 of 2", str(spec.compute_class))
+    browser.run("waitForText", "25 of 40", "Waiting for workers in 1 of 2", str(spec.compute_class))
     browser.run("focusAndScroll", "attic-rig")
     wake = threading.Event()
     try:
         market.start_worker(job=1, slot=1, policy=replace(policy, name="kestrel"), trainer=hanging_trainer(32, wake))
-        browser.run("waitForText", "Step 32", "of 30 paid steps", "tokens/s", "Rejected step", "was slashed by 1.00")
-        browser.run("waitForText", "Not due yet", "computing", "waiting", "Paid steps", "% replayed by the verifier")
+        browser.run(
+            "waitForText", "30 of 40", "left out of the merge", "tokens/s", "Rejected step", "was slashed by 1.00"
+        )
+        browser.run("waitForText", "Not due yet", "computing", "waiting", "Workers' pay", "% replayed by the verifier")
         browser.run("assertUndisturbed")
         browser.run("checkLayout", "job", 3)
         browser.run("selectChart", "Stage 0, activation")
         browser.run("clickButton", "events")
         browser.run("waitForText", "submitted the job")
         browser.run("copy", "downloads the model", "sentinel job pull 1 support-chats")
+        browser.run("clickLink", "Case ")
+        browser.run(
+            "waitForText", "false result for step 23 of job 1", "1.00 TEST", "EMA check flagged", "countersigned"
+        )
+        browser.run("checkLayout", "case", 1)
+        browser.run("clickLink", cheat.account[:6])
+        browser.run("waitForText", "Banned", "Slashed", "lists no machine")
+        browser.run("checkLayout", "account-banned")
+
+        # The verifier reports an honest worker, with junk as its evidence. The settlement of its pay would end the case.
+        with market.connect(verifier) as client:
+            report = make_report(job_id, verifier, LeaseId(0, 1), evidence=client.put_blob(job_id, b"junk"))
+            case_id = market.chain.domain.report_digest(report)
+            signature = verifier.key.sign(bytes.fromhex(case_id)).hex()
+            message = ReportMessage(
+                job=job_id, report=report, signature=signature, finding=make_finding(report.accused)
+            )
+            client.post_message(job_id, sign_message(verifier.key, message).envelope)
+        browser.run("search", case_id)
+        browser.run("waitForText", "a judge refused the report", "80 % off")
+        browser.run("checkLayout", "case-refused")
+        browser.run("assertNoProblems")
 
         list_gpu(market, "NVIDIA GeForce RTX 4090", UNIT * 35 // 100, "render-farm")
         browser.run("open", join_line)
@@ -213,28 +234,10 @@ def test_all_views_follow_a_live_network(
     browser.run("checkLayout", "jobs")
     browser.run("clickLink", "Older")
     browser.run("clickLink", "support-chats")
-    browser.run("waitForText", "40 of 40", "Finished", "The job is a success")
-    browser.run("clickLink", "Case ")
-    browser.run("waitForText", "false result for step 25 of job 1", "1.00 TEST", "EMA check flagged", "countersigned")
-    browser.run("checkLayout", "case", 1)
-    browser.run("clickLink", cheat.account[:6])
-    browser.run("waitForText", "Banned", "0.20 TEST", "Slashed", "lists no machine")
-    browser.run("checkLayout", "account-banned", 1)
+    browser.run("waitForText", "40 of 40", "is finished but tainted")  # The cheat's first rounds were merged.
     browser.run("search", honest.party.account.lower())
     browser.run("waitForText", "attic-rig", "Online", "0.40 TEST", "CPU")
     browser.run("checkLayout", "account", 1)
-
-    # The verifier reports an honest worker, with junk as its evidence.
-    with market.connect(verifier) as client:
-        report = make_report(job_id, verifier, LeaseId(0, 1), evidence=client.put_blob(job_id, b"junk"))
-        case_id = market.chain.domain.report_digest(report)
-        signature = verifier.key.sign(bytes.fromhex(case_id)).hex()
-        message = ReportMessage(job=job_id, report=report, signature=signature, finding=make_finding(report.accused))
-        client.post_message(job_id, sign_message(verifier.key, message).envelope)
-    browser.run("search", case_id)
-    browser.run("waitForText", "a judge refused the report", "80 % off")
-    browser.run("checkLayout", "case-refused")
-    browser.run("assertNoProblems")
 
     browser.run("search", "99")
     browser.run("waitForText", "There is no job with this number.")
