@@ -216,6 +216,11 @@ def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(
         "case_id": server.domain.report_digest(report.report),
         "pool": 1,
         "filename": "none.whl",
+        "run": job.read().newest_record,  # `test_relay` checks who may read a tensor.
+        "cursor": 0,
+        "stage": 0,
+        "direction": "forward",
+        "microbatch": 0,
     }
     paths = {
         path.format(digest=digest, **parameters)
