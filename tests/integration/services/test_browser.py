@@ -200,7 +200,7 @@ def test_all_views_follow_a_live_network(
         browser.run("waitForText", "Banned", "Slashed", "lists no machine")
         browser.run("checkLayout", "account-banned")
 
-        # The verifier reports an honest worker, with junk as its evidence. The settlement of its pay would end the case.
+        # The verifier reports an honest worker, with junk as its evidence. A settlement would end the case.
         with market.connect(verifier) as client:
             report = make_report(job_id, verifier, LeaseId(0, 1), evidence=client.put_blob(job_id, b"junk"))
             case_id = market.chain.domain.report_digest(report)
