@@ -59,6 +59,12 @@ def make_open_job(time: int = 0) -> Job:
 # The draw.
 
 
+def test_a_stage_without_an_update_opens_no_period() -> None:
+    update = make_update("a", "b").model_copy(update={"missing": (1,)})
+
+    assert set(draw([update])) == {"a"}
+
+
 @pytest.mark.parametrize("steps", [(1, 1, 1, 1), (1, 9), (6, 3, 1)])
 def test_a_period_keeps_an_update_in_proportion_to_its_steps(steps: tuple[int, ...]) -> None:
     updates = [make_update("a", record=number, steps=count) for number, count in enumerate(steps, start=1)]

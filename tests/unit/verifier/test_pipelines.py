@@ -772,9 +772,11 @@ def test_a_strike_and_the_baselines_outlive_the_verifiers_process(start_job: Sta
     job.settle()
     assert job.messages(VerifierStopMessage)[0].struck == FIRST
 
+    job.clock.advance(10)  # The verifier notices a restart by the relay's uptime.
     job.storage.restart_relay()
     job.restart_verifier()
     pipeline.deliver()
     job.settle()
+    assert list_drops(job) == {FIRST: Cause.STRUCK}
     assert any(message.struck for message in job.messages(RoundMessage))
     assert job.reported == [FIRST]
