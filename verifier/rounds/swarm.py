@@ -96,7 +96,7 @@ class SwarmRound(Round["SwarmTracker | LocalStepsTracker"]):
             return True
 
         # 5. Publish the round's message with the merged update. The loop then sends the record.
-        self._keep_flags()
+        self._save_strike_outs()
         struck = tuple(tracker.replica for tracker in paid if tracker.suspicion)
         left_out = (*harmful, *struck)
         flagged = tuple(tracker.replica for tracker in paid if tracker.is_flagged)
@@ -105,7 +105,7 @@ class SwarmRound(Round["SwarmTracker | LocalStepsTracker"]):
         self._state.ema_checks.merged = [tracker.members for tracker in paid if tracker.replica not in left_out]
         return False
 
-    def _keep_flags(self) -> None:
+    def _save_strike_outs(self) -> None:
         """Save the replicas that are struck, also those that the record does not pay. Each will be replayed."""
         for tracker in self.trackers:
             if isinstance(tracker, LocalStepsTracker) and tracker.suspicion is not None:

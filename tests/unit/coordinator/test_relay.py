@@ -36,12 +36,12 @@ def put(store: RelayStore, key: TensorKey, data: bytes = b"tensor", job_id: str 
     store.put(job_id, key, data, digest=digest_blob(data), sender="sender")
 
 
-def count_room(store: RelayStore, held: contextlib.ExitStack, job_id: str, sender: str, size: int) -> int:
+def count_room(store: RelayStore, uploads: contextlib.ExitStack, job_id: str, sender: str, size: int) -> int:
     """Reserve `size` bytes until there is no room, and return the sum."""
     total = 0
     with contextlib.suppress(RelayFullError):
         while True:
-            held.enter_context(store.reserve(job_id, SPEC, sender, size))
+            uploads.enter_context(store.reserve(job_id, SPEC, sender, size))
             total += size
     return total
 
@@ -110,15 +110,15 @@ def test_a_quota_is_two_steps_or_what_fits_for_all_slots_up_to_256_mb() -> None:
     size = max_tensor_bytes(SPEC)
     cases = [(24 * size, size, 8 * size), (1200 * 10**6, 10**6, 100 * 10**6), (10**10, 10**6, 256 * 10**6)]
     for max_bytes, upload_bytes, quota in cases:
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as uploads:
             store = RelayStore(ManualClock().now, max_bytes=max_bytes)
-            assert count_room(store, held, "job", "sender", upload_bytes) == quota
+            assert count_room(store, uploads, "job", "sender", upload_bytes) == quota
 
 
 def test_a_greedy_job_takes_at_most_half_of_the_free_memory() -> None:
     store = RelayStore(ManualClock().now, max_bytes=96 * 10**6)
-    with contextlib.ExitStack() as held:
-        taken = [sum(count_room(store, held, job_id, str(lease), 10**6) for lease in range(20)) for job_id in "abc"]
+    with contextlib.ExitStack() as uploads:
+        taken = [sum(count_room(store, uploads, job_id, str(lease), 10**6) for lease in range(20)) for job_id in "abc"]
     assert taken == [48 * 10**6, 24 * 10**6, 12 * 10**6]
     assert store.used_bytes == 0
 
