@@ -39,6 +39,7 @@ from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.utils.amounts import brief_amount
+from sentinel_market.verification import periods
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import accept_job, close_round, make_report, settle, slash
@@ -149,6 +150,8 @@ def test_all_views_follow_a_live_network(
     market: Market, browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reader, "JOBS_PER_PAGE", 1)
+    # Each period keeps its first update. A random draw could keep the false one, and burn the honest neighbour's pay.
+    monkeypatch.setattr(periods, "replaces_kept", lambda *_, new_steps, earlier_steps: earlier_steps == 0)
     browser.run("open", market.coordinator.url)
     browser.run("waitForText", "Nobody is online", "No job has been submitted yet")
     browser.run("checkLayout", "market-empty")
