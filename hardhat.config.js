@@ -69,7 +69,7 @@ export default defineConfig({
     path: path.join(here, "node_modules", "solc", "soljson.js"),
     settings: {
       evmVersion: "cancun",
-      optimizer: { enabled: true, runs: 20 }, // Few runs keep the market within the limit on the size of code.
+      optimizer: { enabled: true, runs: 20 }, // Few runs keep the code small.
       metadata: { bytecodeHash: "none" },
     },
   },

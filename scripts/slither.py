@@ -24,7 +24,8 @@ IMPACTS = ("High", "Medium")
 
 def collect_sources() -> dict[str, dict[str, str]]:
     """Return the contracts and all files that they import, as the `sources` of the compiler's standard JSON."""
-    pending = [str(path.relative_to(ROOT)) for path in (ROOT / "contracts").glob("*.sol")]
+    paths = (ROOT / "contracts").glob("*/*.sol")
+    pending = [str(path.relative_to(ROOT)) for path in paths if path.parent.name != "test"]
     sources: dict[str, dict[str, str]] = {}
     while pending:
         name = pending.pop()
@@ -33,7 +34,7 @@ def collect_sources() -> dict[str, dict[str, str]]:
         base = ROOT / "node_modules" if name.startswith("@") else ROOT
         text = (base / name).read_text()
         if name.endswith("/EIP712.sol"):
-            # Slither keeps only one inherited `using ... for *`. Pools has one from here, and one from its guard.
+            # Slither keeps only one inherited `using ... for *`. Pool has one from here, and one from its guard.
             text = text.replace("ShortStrings for *;", "ShortStrings for string; using ShortStrings for ShortString;")
             text = text.replace("    ", " ")  # Slither refuses a source that is longer than its file.
         sources[name] = {"content": text}

@@ -29,20 +29,22 @@ class Estimate:
     hours: float
     price: float
 
-    def __str__(self) -> str:
-        return f"{self.hours:,.1f} h, ${self.price:,.2f}"
+
+def to_dollars(amount: int) -> float:
+    """Convert an amount in base units."""
+    return float(amount / 10**TEST_CURRENCY.decimals)
 
 
 def estimate_job(request: JobRequest, plan: JobPlan) -> Estimate:
     """Return the quote, with the verifier and all fees."""
     terms = plan_terms(plan, request.options, request.market)
     price = total_cost(terms, terms.price, request.market.fee_bps)
-    return Estimate(plan.seconds / 3600, price / 10**TEST_CURRENCY.decimals)
+    return Estimate(plan.seconds / 3600, to_dollars(price))
 
 
 def hourly_rate(card: Machine) -> float:
     """Return what a worker with this card asks by default, in US dollars. To compare fairly, it is also the rent."""
-    return float(usual_hourly_price(flops=card.half_flops) / 10**TEST_CURRENCY.decimals)
+    return to_dollars(usual_hourly_price(flops=card.half_flops))
 
 
 def estimate_rent(request: JobRequest, card: Machine = MACHINES["24gb"]) -> Estimate:

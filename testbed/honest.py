@@ -12,7 +12,6 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import train_pipeline_step
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
@@ -30,10 +29,8 @@ def train_on_records(
 ) -> list[Checkpoint]:
     """Return the state of each stage that honest workers reach with the rounds of these records."""
     config = training_config(spec)
-    states = list(start) or [Checkpoint.initial(model, spec.seed, local_steps=config.local_steps) for model in stages]
-    start_rows = 0
-    if config.has_local_steps:
-        start_rows = measure_gradient_rows(stages, [state.weights for state in states], corpus.train, config=config)
+    states = list(start) or [Checkpoint.initial(model, spec.seed) for model in stages]
+    start_rows = measure_gradient_rows(stages, [state.weights for state in states], corpus.train, config=config)
     for parent, record in pairwise(records):
         plan = plan_round(record.job, spec, parent, record.parent)
         batches = []
@@ -43,10 +40,7 @@ def train_on_records(
                 train_batch(spec, corpus, replica.replica, cursor, steps=stop - cursor, position=replica.position)
                 for cursor in range(replica.cursor, stop, config.local_steps)
             ]
-        if not spec.round_kind.merges_updates:
-            for position, batch in enumerate(batches, plan.recorded_steps):
-                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position)
-        elif batches:
+        if batches:
             trained = train_round(
                 stages,
                 states,

@@ -209,9 +209,6 @@ class MemoryCoordinator:
         elif isinstance(message, StopMessage | VerifierStopMessage):
             relay.note_stop(job_id, message.run)
 
-    def get_message(self, job_id: str, digest: str) -> Signed[Message] | None:
-        return next((signed for signed in self._storage.feed if signed.digest == digest), None)
-
     def read_feed(self, job_id: str, *, after: int = 0, topic: str | None = None, **_: object) -> FeedPage:
         storage = self._storage
         messages = [

@@ -91,7 +91,7 @@ def make_record(job: Job, worker: LeaseId, steps: int, **changes: Any) -> RoundR
 
 
 def close_round(job_id: str, verifier: Party, worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
-    """Record a lease's steps. In a single replica, also release their pay, as its verifier does."""
+    """Record a lease's steps. If the job has only one replica, also release their pay."""
     job = verifier.chain.market.get_job(job_id)
     record = make_record(job, worker, steps, **changes)
     verifier.chain.market.close_round(record)

@@ -74,6 +74,8 @@ def make_spec(
     """Return a short job on `corpus`, which is `chats()` by default. Further arguments are training settings."""
     corpus = corpus or chats()
     settings = {"batch_size": 4, "microbatch_size": 2, "learning_rate": 0.003, "eval_steps": 5} | training
+    rounds = rounds or RoundsSection(steps=2)
+    settings.setdefault("local_steps", rounds.steps)
     spec = JobSpec(
         name="test",
         model=replace(model, name=Path(model.name).name),
@@ -81,7 +83,7 @@ def make_spec(
         training=TrainingSection(steps=steps, **settings),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         verification=VerificationSection(audit=audit, num_audits=num_audits),
-        rounds=rounds or RoundsSection(steps=2),
+        rounds=rounds,
         compute_class=compute_class or cpu_class(),
     )
     return spec.checked()

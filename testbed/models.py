@@ -267,7 +267,7 @@ def make_job_spec(model: ModelSection, *, stages: int = 1, replicas: int = 1, **
         name="test",
         model=model,
         data=DataSection(digest="da" * 32, size=1000),
-        training=TrainingSection(**({"steps": 600, "learning_rate": 0.003} | training)),
+        training=TrainingSection(**({"steps": 600, "local_steps": 1, "learning_rate": 0.003} | training)),
         rounds=RoundsSection(steps=50),
         compute_class=cpu_class(),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),

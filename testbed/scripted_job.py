@@ -1,7 +1,7 @@
 """A job in memory, in which a test scripts the workers and moves the clock. Its verifier runs the real loop.
 
     job = start_job(stages=2)                      # a fixture; all slots are claimed, and the round has begun
-    job.train(2)                                   # two honest steps, which the verifier checks
+    job.train()                                    # an honest round, which the verifier checks and records
     job.train(lies={0: ("activation", scale(2))})  # a false one
     job.wait(60)                                   # a minute passes
     job.findings, job.records, job.dropped         # the outcome
@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,18 +32,11 @@ from sentinel_market.engine.config.spec import ComputeClass, ModelSection, Start
 from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import read_corpus, train_batch
-from sentinel_market.engine.steps.payloads import encode_update, save_output
+from sentinel_market.engine.steps.payloads import encode_update
+from sentinel_market.engine.steps.round import Update, compute_update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import (
-    Update,
-    compute_update,
-    run_passes,
-    with_activations,
-    with_output_gradients,
-)
-from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -64,7 +57,6 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     RoundMessage,
     Signed,
-    TensorMessage,
     UpdateMessage,
     sign_message,
     to_micronats,
@@ -81,15 +73,12 @@ from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from testbed.models import chats, make_job_spec, with_corpus
-from testbed.scripted_pipeline import ScriptedPipeline
+from testbed.scripted_pipeline import ChangeMessage, ScriptedPipeline, describe_sender
+from verifier.audits.spool import fetch_spooled
+from verifier.context import JobContext
+from verifier.device import ReplayDevice
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.records import send_empty_record
-from verifier.steps.checker import StepChecker
-from verifier.steps.context import JobContext
-from verifier.steps.device import ReplayDevice
-from verifier.steps.inbox import fetch_spooled
-from verifier.steps.proofs import ProofStore
-from verifier.steps.qualifying import QualifyingSteps
 
 M = TypeVar("M", bound=Message)
 StartJob = Callable[..., "ScriptedJob"]
@@ -167,9 +156,6 @@ class LocalStage(Stage):
     def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
         return self._falsify("gradient", super().compute_pseudo_gradient(weights))
 
-    def compute_gradient(self, config: TrainingConfig) -> Tensor:
-        return self._falsify("gradient", super().compute_gradient(config))
-
     def run_microbatches(self, *args: Any) -> list[MicrobatchOutput]:
         kinds = ("activation", "input_gradient")
         return [
@@ -181,9 +167,9 @@ class LocalStage(Stage):
         return self.lie[1](tensor) if self.lie and self.lie[0] == kind and tensor is not None else tensor
 
 
-def open_local_stages(spec: JobSpec, indices: Sequence[int]) -> AbstractContextManager[list[LocalStage]]:
+def open_local_stages(spec: JobSpec) -> AbstractContextManager[list[LocalStage]]:
     """The `OpenStages` of a judge in this process."""
-    return nullcontext([LocalStage(spec, stage) for stage in indices])
+    return nullcontext([LocalStage(spec, stage) for stage in range(spec.parallelism.stages)])
 
 
 class SteppedSession(JobSession):
@@ -197,7 +183,6 @@ class SteppedSession(JobSession):
         with suppress(CoordinatorUnavailableError):
             self.feed.poll()
             while not self.outbox.is_empty(self.feed.id):
-                self.outbox.upload_next(self.feed.id, is_urgent=True)
                 self.outbox.upload_next(self.feed.id)
                 self.feed.poll()
 
@@ -209,7 +194,7 @@ class SteppedSession(JobSession):
 
 
 class ReplayQueue(Executor):
-    """Stands in for the threads that replay a swarm's updates. Each poll finishes their replays, unless `is_held`."""
+    """Stands in for the threads that replay updates. Each poll finishes their replays, unless `is_held`."""
 
     def __init__(self) -> None:
         self.is_held = False
@@ -239,7 +224,7 @@ class Verifier:
         is_busy: While it is set, the verifier only renews its status, as in a long audit.
     """
 
-    def __init__(self, job: ScriptedJob, participant: Participant, *, audit_seconds: float = 0.0) -> None:
+    def __init__(self, job: ScriptedJob, participant: Participant) -> None:
         self.participant = participant
         self._storage = job.storage
         self.stages_by_class = job.build_stages_by_class()
@@ -248,7 +233,6 @@ class Verifier:
         self.presence = Presence(participant, job.id, "verifier")
         self.presence.set("working")
         self.presence.renew()
-        qualifying_steps = QualifyingSteps(participant.directory / job.id / "qualifying_steps", job.spec)
         self.replays = ReplayQueue()
         self.context = JobContext(
             session=self.session,
@@ -259,15 +243,7 @@ class Verifier:
                 stages_by_class=self.stages_by_class,
                 describe_mismatch=lambda: "Compare the machines.",
             ),
-            checker=StepChecker(
-                job.spec,
-                self.stages_by_class,
-                qualifying_steps,
-                folder=participant.directory / job.id / "audits",
-                proofs=ProofStore(self.session),
-            ),
-            qualifying_steps=qualifying_steps,
-            audit_seconds=audit_seconds,
+            main_device=ReplayDevice(self.stages_by_class),
             replay_threads=self.replays,
             spare_devices=[ReplayDevice(job.build_stages_by_class()) for _ in range(job.num_spare_devices)],
             is_pool=job.is_pool,
@@ -307,17 +283,10 @@ class Verifier:
                 thread.join()
 
 
-@dataclass
-class _Run:
-    states: list[Checkpoint]
-    cursor: int
-    previous: list[str]
-
-
 class ScriptedJob:
-    """A posted job. Unless `settings` say otherwise, it has 100 steps in rounds of 4, and no step is drawn.
+    """A posted job. Unless `settings` say otherwise, it has 100 steps in rounds of 4.
 
-    With the default `num_audits`, no pay period of a swarm is due for its length.
+    With the default `num_audits`, no pay period is due for its length.
 
     Attributes:
         party: The participant of its verifier.
@@ -353,6 +322,7 @@ class ScriptedJob:
     ) -> None:
         self.corpus = corpus or _chats()
         settings = {"steps": 100, "batch_size": 2, "microbatch_size": 2, "eval_sequences": 0} | settings
+        settings.setdefault("local_steps", rounds.steps)
         spec = with_corpus(make_job_spec(replace(model, name="tiny"), **settings), self.corpus)
         start_blobs = with_manifest([state.to_bytes() for state in start_states]) if start_states else []
         self.spec = spec = replace(
@@ -397,7 +367,6 @@ class ScriptedJob:
         self.portable_slots = set(portable_slots)
         self._stages_by_class = self.build_stages_by_class()
         self._stages = self._stages_by_class[spec.compute_class.id]
-        self._runs: dict[str, _Run] = {}
 
     def _post_terms(self, terms: Terms) -> tuple[MemoryChain, str]:
         """Return a chain that has the job, and the job's id. A subclass can put several jobs on one chain."""
@@ -458,23 +427,23 @@ class ScriptedJob:
         self.settle()
         return self
 
-    def restart_verifier(self, **options: Any) -> Verifier:
+    def restart_verifier(self) -> Verifier:
         """Replace the verifier's loop by a new one with the same key and disk."""
-        self.verifier = Verifier(self, self.party, **options)
+        self.verifier = Verifier(self, self.party)
         return self.verifier
 
     def claim(self, slot: int = 0, worker: Participant | None = None, *, qualifies: bool = True) -> LeaseId:
-        """Let a worker claim a slot. In a swarm it also posts its qualifying step, if it `qualifies`."""
+        """Let a worker claim a slot. It also posts its qualifying step, if it `qualifies`."""
         worker = worker or self.add_participant()
         self.chain.add_stake(self.chain.find_missing_stake(self.id, worker.account), account=worker.account)
         lease = self.chain.claim_slot(self.id, slot, worker.account)
         self.workers[lease], self.worker_states[lease] = worker, "working"
-        if self.spec.round_kind.qualifies_newcomers and qualifies:
+        if qualifies:
             self.qualify(lease)
         return lease
 
     def qualify(self, lease: LeaseId, lie: Lie | None = None) -> None:
-        """Post the qualifying step of a swarm's newcomer."""
+        """Post the qualifying step of a newcomer."""
         spec = self.find_spec(lease)
         stage = self._stages_by_class[spec.compute_class.id][lease.slot % len(self._stages)]
         stage.lie = lie
@@ -491,7 +460,7 @@ class ScriptedJob:
     def settle(self) -> None:
         """Run the verifier until it has nothing left to do. No time passes."""
         quiet_polls = 0
-        while quiet_polls < (3 if self.spec.is_swarm else 2):
+        while quiet_polls < 3:
             before = self._count_changes()
             self._poll(0.0)
             quiet_polls = quiet_polls + 1 if self._count_changes() == before else 0
@@ -525,59 +494,77 @@ class ScriptedJob:
 
     def train(
         self,
-        steps: int = 1,
+        local_steps: int | None = None,
         *,
         replica: int = 0,
-        local_steps: int | None = None,
-        lies: Mapping[int, Lie] | None = None,
-        change: Callable[[Any], Message | None] = lambda message: message,
+        lies: Mapping[int, Lie | None] | None = None,
+        change: ChangeMessage = lambda message: message,
         settle: bool = True,
-    ) -> list[Checkpoint]:
-        """Let a replica's workers publish their next steps, and return the state that they have reached.
+    ) -> None:
+        """Let a replica's workers play the current round, and publish their updates.
 
         Args:
-            local_steps: The worker stops after this many local steps. By default it takes all.
-            lies: The lie of each stage that cheats in these steps.
+            local_steps: The replica stops after this many steps. By default it takes all.
+            lies: The lie of each stage that cheats in this round.
             change: Returns the message to sign in place of each honest one, or None to withhold it.
-            settle: Whether the verifier then checks the steps.
+            settle: Whether the verifier then checks the updates.
         """
-        plan = self.snapshot.plan
-        (own,) = (other for other in plan.replicas if other.replica == replica)
-        if self.spec.training.has_local_steps and len(own.members) > 1:
+        own = self._find_replica(replica)
+        if len(own.members) > 1:
             pipeline = self.begin_pipeline(replica, lies=lies)
             pipeline.step(min(local_steps or own.steps, own.steps), change=change)
             if pipeline.num_steps < own.steps:
                 pipeline.stop(change=change)
             pipeline.deliver(change=change)
-            if settle:
-                self.settle()
-            return []
-        if own.run not in self._runs:
-            self._runs[own.run] = _Run(self.rebuild(), own.cursor, list(own.previous))
-        run = self._runs[own.run]
-        spec = self.find_spec(own.members[0])
-        stages = self._stages_by_class[spec.compute_class.id]
-        for stage in stages:
-            stage.lie = (lies or {}).get(stage.stage)
-        for _ in range(steps):
-            batch = train_batch(spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
-            _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
-            run.cursor += batch.num_steps
+        else:
+            message = change(self._train_one_stage(own, local_steps, (lies or {}).get(0)))
+            if message is not None:
+                self.post(self.workers[own.members[0]], message)
         if settle:
             self.settle()
-        return list(run.states)
+
+    def _train_one_stage(self, own: ReplicaPlan, steps: int | None, lie: Lie | None) -> UpdateMessage | DivergedMessage:
+        spec = self.find_spec(own.members[0])
+        (model,), (state,) = self._stages_by_class[spec.compute_class.id], self.rebuild()
+        model.lie = lie
+        batch = train_batch(spec, self.corpus, own.replica, own.cursor, steps=steps, position=own.position)
+        try:
+            update = compute_update(model, state.weights, batch, config=training_config(spec), with_secret=True)
+        except NonFiniteError:
+            return DivergedMessage(**describe_sender(self.id, own, 0))
+        return self.describe_update(own, model, StepClaim(state.weights, batch, update), previous=own.parent)
+
+    def describe_update(self, own: ReplicaPlan, model: Stage, claim: StepClaim, *, previous: str) -> UpdateMessage:
+        """Store the blob of a stage's update, and return the message that its worker would sign."""
+        worker, update = own.members[model.stage], claim.update
+        spec = self.find_spec(worker)
+        blob = bytes(encode_update(update))
+        self.storage.blobs[digest_blob(blob)] = blob
+        return UpdateMessage(
+            **describe_sender(self.id, own, model.stage),
+            previous=previous,
+            steps=update.num_steps,
+            claim=digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id),
+            blob=digest_blob(blob),
+            audit_key=derive_audit_key(update.secret, self.id, worker).address if update.secret else None,
+            loss=None if update.loss is None else to_micronats(update.loss),
+            compute_ms=1,
+        )
+
+    def _find_replica(self, replica: int) -> ReplicaPlan:
+        (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
+        return own
 
     def begin_pipeline(
         self, replica: int = 0, *, lies: Mapping[int, Lie | None] | None = None, first_false_step: int = 0
     ) -> ScriptedPipeline:
-        """Return the current round of a replica that takes local steps in several stages, to play it move by move."""
-        (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
-        return ScriptedPipeline(self, own, lies=lies or {}, first_false_step=first_false_step)
+        """Return the current round of a replica with several stages, to play it move by move."""
+        return ScriptedPipeline(self, self._find_replica(replica), lies=lies or {}, first_false_step=first_false_step)
 
     def train_round(
         self, *, skip: Collection[LeaseId] = (), lies: Mapping[LeaseId, Lie] | None = None, settle: bool = True
     ) -> None:
-        """Let all replicas of a swarm publish their updates. The workers in `skip` withhold all their messages."""
+        """Let all replicas publish their updates. The workers in `skip` withhold all their messages."""
         for own in self.snapshot.plan.replicas:
             self.train(
                 replica=own.replica,
@@ -611,14 +598,14 @@ class ScriptedJob:
 
     def forge(self, replica: int, weights: Tensor, change: Tensor, *, steps: int) -> None:
         """Publish a change of weights as a replica's update of this many local steps, without computing any."""
-        (own,) = (other for other in self.snapshot.plan.replicas if other.replica == replica)
+        own = self._find_replica(replica)
         config = training_config(self.spec)
         batch = train_batch(self.spec, self.corpus, replica, own.cursor, steps=steps, position=own.position)
         gradient = quantize_gradient(change, config.bits)
-        update = Update((), gradient, num_steps=batch.num_steps, step_losses=torch.ones(batch.num_steps))
-        run = _Run([Checkpoint.from_weights(weights)], own.cursor, list(own.previous))
-        step = _ScriptedStep(self, own, run, lambda message: message)
-        step.send_update(self._stages[0], batch, replace(update, secret=bytes(32)))
+        update = Update(gradient, num_steps=batch.num_steps, step_losses=torch.ones(batch.num_steps))
+        claim = StepClaim(weights, batch, replace(update, secret=bytes(32)))
+        message = self.describe_update(own, self._stages[0], claim, previous=own.parent)
+        self.post(self.workers[own.members[0]], message)
 
     def read_blob(self, digest: str) -> bytes:
         return self.storage.blobs[digest]
@@ -679,7 +666,7 @@ class ScriptedJob:
 
     def tally_audits(self) -> AuditTally:
         """Return the verifier's owed and proven audits, as if all were due."""
-        ledger = AuditLedger(self.id, self.spec)
+        ledger = AuditLedger(self.spec)
         for record in self.records:
             ledger.add_record(record)
         for proof in self.messages(AuditMessage):
@@ -696,73 +683,3 @@ class ScriptedJob:
 def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
     """Return the digest by which a record names this state."""
     return digest_blob(with_manifest([state.to_bytes() for state in states])[-1])
-
-
-@dataclass
-class _ScriptedStep:
-    """One step of all stages of a replica, with the messages that `worker.run` and `worker.link` send."""
-
-    job: ScriptedJob
-    replica: ReplicaPlan
-    run: _Run
-    change: Callable[[Any], Message | None]
-
-    def publish(self, stages: Sequence[LocalStage], batch: Batch, position: int) -> None:
-        spec, states = self.job.find_spec(self.replica.members[0]), self.run.states
-        config = training_config(spec)
-        batches = [batch]
-        outputs: Sequence[MicrobatchOutput] = ()
-        try:
-            for model in stages[:-1]:
-                outputs = run_passes(model, states[model.stage].weights, batches[-1], config=config)
-                self._send_tensors(model, "forward", batches[-1], outputs)
-                batches.append(with_activations(batches[0], [output.activation for output in outputs]))
-            for model in reversed(stages):
-                batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
-                state = states[model.stage]
-                update = compute_update(model, state.weights, batch, config=config, with_secret=True)
-                if not spec.round_kind.merges_updates:
-                    state = apply_gradient(model, state, update.gradient, config=config, position=position)
-                outputs = update.outputs
-                if not model.is_first:
-                    self._send_tensors(model, "backward", batch, outputs)
-                self.send_update(model, batch, update)
-                states[model.stage] = state
-        except NonFiniteError:
-            self._send(DivergedMessage(**self._fields(model)))
-
-    def send_update(self, model: Stage, batch: Batch, update: Update) -> None:
-        loss = None if update.loss is None else to_micronats(update.loss)
-        fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
-        if update.secret:
-            fields["audit_key"] = derive_audit_key(update.secret, self.job.id, fields["worker"]).address
-        previous = self.run.previous[model.stage]
-        self.run.previous[model.stage] = self._send(UpdateMessage(**fields, previous=previous, loss=loss, compute_ms=1))
-
-    def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:
-        for index, (microbatch, output) in enumerate(zip(batch.microbatches, outputs, strict=True)):
-            blob = save_output(output if direction == "forward" else replace(output, activation=None))
-            fields = self._describe(model, replace(batch, microbatches=(microbatch,)), Update((output,), None), blob)
-            self._send(TensorMessage(**fields, direction=direction, microbatch=index))
-
-    def _describe(self, model: Stage, batch: Batch, update: Update, blob: bytes) -> dict[str, Any]:
-        spec = self.job.find_spec(self.replica.members[0])
-        claim = StepClaim(self.run.states[model.stage].weights, batch, update)
-        digests = digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id)
-        self.job.storage.blobs[digest_blob(blob)] = blob
-        return self._fields(model) | {"claim": digests, "blob": digest_blob(blob)}
-
-    def _fields(self, model: Stage) -> dict[str, Any]:
-        replica, worker = self.replica, self.replica.members[model.stage]
-        return {
-            "job": self.job.id,
-            "worker": worker,
-            "run": replica.run,
-            "replica": replica.replica,
-            "cursor": self.run.cursor,
-        }
-
-    def _send(self, message: Any) -> str:
-        worker = self.job.workers[message.worker]
-        changed = self.change(message)
-        return (sign_message(worker.key, message) if changed is None else self.job.post(worker, changed)).digest

@@ -1,4 +1,4 @@
-"""The round of a pipeline with local steps in a `ScriptedJob`, with the moves that `worker.pipeline` makes.
+"""The round of a pipeline in a `ScriptedJob`, with the moves that `worker.link` makes.
 
     pipeline = job.begin_pipeline(lies={0: ("activation", scale(-1))}, first_false_step=2)
     pipeline.step(3)   # all stages put their tensors and sign them
@@ -18,9 +18,10 @@ from torch import Tensor
 from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.payloads import encode_update, save_boundary
+from sentinel_market.engine.steps.payloads import save_boundary
 from sentinel_market.engine.steps.pipeline import list_boundaries
-from sentinel_market.engine.steps.step import LocalUpdate, Update, run_all_stages
+from sentinel_market.engine.steps.round import LocalUpdate, Update
+from sentinel_market.engine.steps.step import run_all_stages
 from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.messages import (
@@ -28,15 +29,12 @@ from sentinel_market.protocol.messages import (
     LocalStepMessage,
     Message,
     StopMessage,
-    UpdateMessage,
     sign_message,
-    to_micronats,
 )
 from sentinel_market.protocol.relay import TensorKey, join_digests
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.verification.claims import StepClaim, digest_claim, digest_start
-from sentinel_market.verification.proofs import derive_audit_key
+from sentinel_market.verification.claims import StepClaim, digest_start
 
 if TYPE_CHECKING:
     from testbed.scripted_job import Lie, ScriptedJob
@@ -49,6 +47,17 @@ ChangeTensor = Callable[[TensorKey, bytes], bytes | None]
 
 def _keep_message(message: Message) -> Message:
     return message
+
+
+def describe_sender(job_id: str, plan: ReplicaPlan, stage: int, *, step: int = 0) -> dict[str, Any]:
+    """Return the fields of a stage's `StepMessage` about the round's step with this index."""
+    return {
+        "job": job_id,
+        "worker": plan.members[stage],
+        "run": plan.run,
+        "replica": plan.replica,
+        "cursor": plan.cursor + step,
+    }
 
 
 class ScriptedPipeline:
@@ -108,7 +117,7 @@ class ScriptedPipeline:
                     self._job.workers[self.plan.members[key.stage]].coordinator.put_tensor(self._job.id, key, changed)
             for stage in reversed(range(len(self._stages))):
                 message = LocalStepMessage(
-                    **self._fields(stage, cursor),
+                    **describe_sender(self._job.id, self.plan, stage, step=self.num_steps),
                     previous=self._digests[stage][-1],
                     received=_digest_tensors({key: data for key, data in tensors.items() if key.receiver == stage}),
                     sent=_digest_tensors({key: data for key, data in tensors.items() if key.stage == stage}),
@@ -118,7 +127,7 @@ class ScriptedPipeline:
 
     def stop(self, stage: int = 0, *, has_diverged: bool = False, change: ChangeMessage = _keep_message) -> None:
         """Let a stage post its stop."""
-        self._send(StopMessage(**self._fields(stage, self.plan.cursor), has_diverged=has_diverged), change)
+        self._send(StopMessage(**describe_sender(self._job.id, self.plan, stage), has_diverged=has_diverged), change)
 
     def deliver(
         self, stages: Iterable[int] | None = None, *, steps: int | None = None, change: ChangeMessage = _keep_message
@@ -127,29 +136,16 @@ class ScriptedPipeline:
         steps = steps or self.num_steps
         self._compute(steps)
         for stage in reversed(range(len(self._stages))) if stages is None else stages:
-            update = self._updates[stage]
-            claim = StepClaim(self._weights[stage], self._batch.take_steps(steps), update)
-            blob = bytes(encode_update(update))
-            self._job.storage.blobs[digest_blob(blob)] = blob
-            key = derive_audit_key(update.secret, self._job.id, self.plan.members[stage]) if update.secret else None
-            message = UpdateMessage(
-                **self._fields(stage, self.plan.cursor),
-                previous=self._digests[stage][steps],
-                steps=steps,
-                claim=digest_claim(self._stages[stage], claim, self._config, class_id=self._class_id),
-                blob=digest_blob(blob),
-                audit_key=key.address if key else None,
-                loss=None if update.loss is None else to_micronats(update.loss),
-                compute_ms=1,
-            )
+            claim = StepClaim(self._weights[stage], self._batch.take_steps(steps), self._updates[stage])
+            previous = self._digests[stage][steps]
+            message = self._job.describe_update(self.plan, self._stages[stage], claim, previous=previous)
             self._send(message, change)
 
     def _compute(self, num_steps: int) -> None:
         """Compute the round's first steps. The verifier shares the models, so nothing can stay in them."""
         if self._num_computed == num_steps:
             return
-        steps = self._batch.take_steps(num_steps).local_steps
-        assert steps is not None
+        steps = self._batch.take_steps(num_steps)
         updates = [LocalUpdate(model, self._weights[model.stage], self._config) for model in self._stages]
         self._num_computed = 0
         self._diverged = []
@@ -190,16 +186,6 @@ class ScriptedPipeline:
                 update.apply_step(lr, outputs)
             except NonFiniteError:
                 self._diverged.append(stage)
-
-    def _fields(self, stage: int, cursor: int) -> dict[str, Any]:
-        plan = self.plan
-        return {
-            "job": self._job.id,
-            "worker": plan.members[stage],
-            "run": plan.run,
-            "replica": plan.replica,
-            "cursor": cursor,
-        }
 
     def _send(self, message: Any, change: ChangeMessage) -> str:
         worker = self._job.workers[message.worker]

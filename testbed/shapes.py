@@ -26,7 +26,8 @@ def llama_spec(
 ) -> JobSpec:
     """Return LoRA of rank 16 in bf16 with microbatches of one sequence. `training` changes the `TrainingSection`."""
     model = ModelSection(name=name, seq_len=seq_len, digest="0" * 64, base_bits=16, quantization=quantization)
-    defaults: dict[str, Any] = {"steps": 1, "learning_rate": 1e-4, "microbatch_size": 1, "precision": "bf16"}
+    defaults: dict[str, Any] = {"steps": 1, "local_steps": 1, "learning_rate": 1e-4}
+    defaults |= {"microbatch_size": 1, "precision": "bf16"}
     return JobSpec(
         name=name,
         model=with_architecture(model, llama_config(name, num_layers)),

@@ -43,12 +43,13 @@ def make_spec(
     rounds: RoundsSection | None = None,
     **training: Any,
 ) -> JobSpec:
+    rounds = rounds or RoundsSection(steps=4)
     return JobSpec(
         name="commands",
         model=model,
         data=DataSection(digest=digest_blob(DATA), size=len(DATA)),
-        training=TrainingSection(**{"steps": 20, "learning_rate": 0.001} | training),
-        rounds=rounds or RoundsSection(steps=4),
+        training=TrainingSection(**{"steps": 20, "local_steps": rounds.steps, "learning_rate": 0.001} | training),
+        rounds=rounds,
         compute_class=COMPUTE_CLASS,
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
     )

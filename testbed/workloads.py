@@ -10,16 +10,12 @@ from typing import Any, Literal
 import torch
 
 from sentinel_market.engine.config.spec import (
-    ComputeClass,
-    DataSection,
     ModelSection,
-    TrainingSection,
 )
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.engine.values.batches import Batch, make_batch
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from testbed.corpus import small_llama, standard_library
 from testbed.preparing import prepare_with
 
@@ -52,19 +48,6 @@ def store_weights(model: ModelSection) -> ModelSection:
 def make_training_config(*, learning_rate: float, steps: int, **settings: Any) -> TrainingConfig:
     """Return settings with a warm-up over a tenth of the steps, unless they say otherwise."""
     return TrainingConfig(learning_rate=learning_rate, steps=steps, **({"warmup_steps": steps // 10} | settings))
-
-
-def sampling_spec(*, steps: int, round_steps: int, num_audits: int) -> JobSpec:
-    """Return a job with the fields that `verification.draw` reads. It cannot run."""
-    return JobSpec(
-        name="simulated",
-        model=ModelSection(name="simulated"),
-        data=DataSection(digest="0" * 64, size=1),
-        training=TrainingSection(steps=steps, learning_rate=1.0),
-        rounds=RoundsSection(steps=round_steps),
-        compute_class=ComputeClass(id="0" * 64, name="simulated", kind="cpu"),
-        verification=VerificationSection(num_audits=num_audits),
-    )
 
 
 def tiny_workload(steps: int, *, bits: int = 8, seed: int = 0, num_layers: int = 4) -> Workload:

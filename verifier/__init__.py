@@ -1,4 +1,4 @@
-"""The verifier: it checks and audits the workers' steps, replays the optimizer, and sends the round records.
+"""The verifier: it checks and audits the workers' steps, merges their updates, and sends the round records.
 
 `service.serve` is the program. Each package below imports only the packages after it, and says where to start reading.
 
@@ -9,9 +9,8 @@
 | `audits` | whether held pay is released, frozen or burnt |
 | `court` | which violations to report, and whether another verifier's report is true |
 | `checkpoints` | which weights to keep and upload, and their validation loss |
-| `steps` | whether one step is sound |
 
-To see a whole round, read `rounds.solo.SoloRound.advance` or `rounds.swarm.SwarmRound.advance`.
+To see a whole round, read `rounds.round.Round.advance`.
 
 Most classes get one of these objects for their job:
 
@@ -22,14 +21,14 @@ Most classes get one of these objects for their job:
 | `JobContext` | the session, the data, and the process with the model | never |
 | `VerifierState` | checkpoints, clocks, pay periods, and the snapshot on which decisions rest | in the job's loop |
 
-A swarm's false update leads to a slash in this order:
+A false update leads to a slash in this order:
 
-1. `rounds.swarm` usually merges the update without an audit, and a round record holds its pay.
+1. `rounds.round` usually merges the update without an audit, and a round record holds its pay.
 2. The account's pay period in `audits.period_store` keeps one random update. If that is the false one, `audits.replays`
    finds that its replay differs.
 3. `court.reporter` publishes the evidence and a signed violation *report*, which asks the court to slash the worker.
 4. `audits.auditor` fails all held steps of the account. A settlement freezes that pay, and a record drops the worker.
 5. At another verifier, the *judge*, `court.judging` replays the evidence, and countersigns the report.
-6. `court.judging` sends the signatures to contracts/Court.sol, which takes half the stake, bans the worker, and
+6. `court.judging` sends the signatures to contracts/core/Court.sol, which takes half the stake, bans the worker, and
    returns its pay to the submitter.
 """

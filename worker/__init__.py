@@ -1,14 +1,18 @@
 """The worker: it claims a slot (one pipeline stage of one replica) in a job, trains it, and publishes every update.
 
-Start at `solo.train_run`, the training loop of a single replica, or at `swarm.SwarmMember.train_round`. Both are built
-from the operations in `run`, and `loop` chooses between them. `service.serve` is the program around that.
+Read it in this order:
 
-- `search` finds a job and a slot, by the rules in `job_selection`.
-- `lease` holds a slot and leaves it without a drop, and `pay_tracker` limits the unpaid work.
-- `drops` explains how a lease has ended, and `held_pay` follows a swarm's pay until it is settled.
+1. `service` is the program: it loads a job's model, claims a slot, works in it, and collects the pay.
+2. `search` finds that job and slot, by the rules in `job_selection`.
+3. `lease` holds the slot, and leaves it without a drop.
+4. `round` takes the local steps of each round, and publishes their update.
+5. `link` exchanges tensors and their digests with the other stages of a pipeline.
+
+These modules support them:
+
+- `trainer` is the stage that a round trains. It computes in the job's child process, on one device or several.
 - `state` catches up with the records, and keeps the result on the disk for later leases.
-- `pipeline` takes a pipeline stage's local steps, whose tensors `relay_link` exchanges with the neighbouring stages.
-  Without local steps, `link` exchanges them.
-- `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
+- `pay_tracker` limits the unpaid work, `held_pay` follows the pay until it is settled, and `drops` explains how a lease
+  has ended.
 - `device_check` is `sentinel doctor --device`.
 """

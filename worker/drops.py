@@ -65,14 +65,12 @@ class LeaseHistory:
             cause, reason, finding = _read_drop(self._participant, job, lease)
             loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
             log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
-            # A swarm drops a newcomer for its qualifying step. In a single replica, that step gets a finding.
-            is_qualifying_finding = finding is not None and finding.trigger is Trigger.QUALIFYING_STEP
-            if mismatch and (cause is Cause.QUALIFYING_STEP or is_qualifying_finding):
+            if mismatch and cause is Cause.QUALIFYING_STEP:
                 log.warning("%s", mismatch)
             if cause is Cause.QUALIFYING_STEP:
                 raise ConfigError(f"this worker was dropped, because {SENTENCES[cause]}")
             if finding is not None:
-                raise ConfigError(f"this worker was dropped, because {_describe_finding(job, finding)}")
+                raise ConfigError(f"this worker was dropped, because {_describe_finding(finding)}")
         elif lease.dropped:
             cause, reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
@@ -94,7 +92,7 @@ class LeaseHistory:
 
 
 def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause | None, str, Finding | None]:
-    """Return the cause of a lease's drop, a sentence for the log, and the finding if a step was refused."""
+    """Return the cause of a lease's drop, a sentence for the log, and the finding if an update was refused."""
     rounds, cases = (Feed(participant.coordinator, job.id, topic) for topic in (ROUNDS_TOPIC, CASES_TOPIC))
     try:
         rounds.poll()
@@ -112,8 +110,6 @@ def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause 
     return None, "the verifier has published no reason" if finding is None else finding.reason, finding
 
 
-def _describe_finding(job: Job, finding: Finding) -> str:
-    # Only a single replica counts its steps as the job does.
-    step = "update" if job.terms.replicas > 1 else f"step {finding.cursor + 1}"
+def _describe_finding(finding: Finding) -> str:
     verdict = "broke a rule" if finding.trigger is Trigger.RULE else "failed the audit"
-    return f"its {step} {verdict}: {finding.reason}"
+    return f"its update {verdict}: {finding.reason}"

@@ -9,7 +9,6 @@ from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.pay import JobPay, read_pay
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.held_pay import is_overdue
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import CoordinatorUnavailableError
@@ -19,19 +18,15 @@ from worker.pay_tracker import JobNotWorthwhileError
 log = logging.getLogger(__name__)
 
 
-def require_settlements(pay: JobPay, spec: JobSpec) -> None:
+def require_settlements(pay: JobPay) -> None:
     """Raise JobNotWorthwhileError if the job's verifier records this account's work, but does not settle it."""
-    if is_overdue(pay.job, pay.position, spec):
+    if is_overdue(pay.job, pay.position):
         duration = format_duration(pay.job.time - pay.position.held_since)
         raise JobNotWorthwhileError(f"its verifier has settled none of this worker's held pay for {duration}")
 
 
 class HeldPayLog:
-    """Logs the account's pay in each swarm when an amount changes, and any job's reason for late pay.
-
-    A single replica without local steps holds its pay for a moment after each record. So while the worker is in such a
-    job, that pay is logged only when it is late, and once more when the delay is over.
-    """
+    """Logs the account's pay in each job when an amount changes, and the reason for late pay."""
 
     def __init__(self, participant: Participant) -> None:
         self._participant = participant
@@ -52,8 +47,8 @@ class HeldPayLog:
             if job_id not in job_ids:
                 del self._logged[job_id]
 
-    def update(self, job: Job, spec: JobSpec | None = None) -> JobPay:
-        """Read the pay in one job, whose file is `spec` if that is at hand. Log a change. Raises RecoverableError."""
+    def update(self, job: Job) -> JobPay:
+        """Read the pay in one job, and log a change. Raises RecoverableError."""
         participant = self._participant
         pay = read_pay(participant.chain, job, participant.account)
         late_pay = {}
@@ -66,7 +61,7 @@ class HeldPayLog:
         last_amounts, last_delay = self._logged.get(job.id, ("", ""))
         self._logged[job.id] = amounts, delay
         has_new_amounts = pay.has_steps and amounts != last_amounts
-        if delay != last_delay or (has_new_amounts and (spec is None or spec.round_kind.has_pay_periods)):
+        if delay != last_delay or has_new_amounts:
             outlook = "" if wait is None else f" {wait.text}"
             log.log(logging.WARNING if delay else logging.INFO, "Job %d: %s.%s", job.number, amounts, outlook)
         return pay

@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.network.chain.vault import Account
-from sentinel_market.node.estimates.machines import find_missed_round, is_fast_enough, worker_seconds, workload_on
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.rates import hourly_price, step_price
+from sentinel_market.protocol.costs.rates import hourly_price
+from sentinel_market.protocol.costs.storage import checkpoint_bytes, round_bytes
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.protocol.settlement import Position
@@ -23,6 +24,7 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import count_missing_workers, find_verifier_status, workers_by_stage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_duration, format_gigabytes
 
 MAX_LOSSES: Final = 3
 """After this many leases in a job have lost it money, a worker skips the job for an hour or more.
@@ -40,7 +42,7 @@ class Opening:
         missing: The workers that the replica lacks, including this slot's worker.
         waiting: The workers that it has.
         is_queued: Whether the job's verifier has no room for it.
-        hourly_pay: In base units. It is 0 for an unmeasured machine.
+        hourly_pay: The result of `stated_hourly_pay`.
     """
 
     number: int
@@ -53,7 +55,7 @@ class Opening:
     def order(self) -> tuple[bool, int, int, int]:
         """The key by which the best opening sorts first.
 
-        Pay differs between machines. It is ignored if several workers are missing, so that all choose the same job.
+        The pay is ignored if several workers are missing, so that the oldest of those jobs starts first.
         """
         pay = self.hourly_pay if self.missing == 1 else 0
         return self.is_queued, self.missing, -pay, self.number
@@ -63,7 +65,7 @@ class Opening:
 class Standstill:
     """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
-    As in `Opening`, a swarm with too few workers to train counts as one replica with the slots of `min_replicas`.
+    As in `Opening`, a job with too few workers to train counts as one replica with the slots of `min_replicas`.
 
     Attributes:
         number: The job's number.
@@ -82,8 +84,8 @@ class Standstill:
 
 def require_worthwhile(
     job: Job, spec: JobSpec, policy: JobPolicy, *, account: str, max_deposit: int, grace_period: int
-) -> int:
-    """Check that this worker could take the job, and return its pay for an hour, or 0 for an unmeasured machine.
+) -> None:
+    """Check that this worker could take the job, before any download. `worker.trainer` then times a step.
 
     Args:
         max_deposit: The network's deposit, in base units. The contract also allows a higher one.
@@ -101,22 +103,36 @@ def require_worthwhile(
         raise ConfigError(
             f"it asks for a deposit of {show_amount(terms.deposit)}, and the network's is {show_amount(max_deposit)}"
         )
-    if machine is None:
-        return 0
-    step_seconds = worker_seconds(spec, machine)
-    if not is_fast_enough(spec, machine):
+    if machine is not None:
+        _require_fast_link(job, spec, machine, grace_period=grace_period)
+
+
+def _require_fast_link(job: Job, spec: JobSpec, machine: Machine, *, grace_period: int) -> None:
+    """Raise ConfigError unless the job's bytes pass the link in the job's times. A late newcomer loses its deposit."""
+    rounds = spec.rounds
+    upload_seconds = min(
+        2 * rounds.seconds,  # A round lasts up to twice its stated time.
+        spec.update_seconds + rounds.timeout_seconds,
+        grace_period // 2,  # A closed job waits this long for updates.
+    )
+    _require_transfer("upload an update", round_bytes(spec), machine.uplink, upload_seconds)
+
+    num_bytes = spec.data.size + checkpoint_bytes(spec, spec.parallelism.stages)
+    num_bytes += min(job.rounds, spec.checkpoint_rounds) * round_bytes(spec)
+    _require_transfer("catch up", num_bytes, machine.downlink, spec.update_seconds + rounds.timeout_seconds)
+
+
+def _require_transfer(purpose: str, num_bytes: int, bits_per_second: int, seconds: int) -> None:
+    if 8 * num_bytes > bits_per_second * seconds:
         raise ConfigError(
-            f"this machine needs about {step_seconds:,.0f} s to compute and upload a step, and the job drops a worker "
-            f"that needs {spec.rounds.step_seconds:,} s, or more than {spec.rounds.timeout_seconds:,} s to catch up"
+            f"this machine's link is too slow to {purpose}, "
+            f"which takes {format_gigabytes(num_bytes)} within {format_duration(seconds)}"
         )
-    obstacle = find_missed_round(workload_on(spec, machine), spec, grace_period=grace_period)
-    if obstacle:
-        raise ConfigError(f"this machine is {obstacle.reason}")
-    hourly_pay = hourly_price(terms.price, step_seconds)
-    if terms.price < step_price(policy.min_hourly_pay, step_seconds):
-        limit = "the default of --min-pay" if policy.has_default_price else "--min-pay"
-        raise ConfigError(f"it pays {show_amount(hourly_pay)} an hour, below {limit}")
-    return hourly_pay
+
+
+def stated_hourly_pay(job: Job, spec: JobSpec) -> int:
+    """Return the pay for an hour at the pace that the job file states for its median worker, in base units."""
+    return hourly_price(job.terms.price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.record_seconds)
 
 
 def find_missing_stake(job: Job, position: Position, account: Account) -> int:

@@ -1,8 +1,8 @@
 """Hold a lease, and end it without a drop.
 
 The verifier drops a worker that goes silent, or that leaves before it has done its part of a round. So a worker that
-wants to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the
-current round. The training loop calls `LeaseManager.update` between steps and while it waits.
+wants to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the update of the
+current round. `worker.round` calls `LeaseManager.update` between steps and while it waits.
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ class LeaseManager:
     Attributes:
         reason: The reason for leaving, or None while the worker stays.
         num_steps: The steps that the worker had published at the last `update`.
+        last_round: The replica's plan in the round in which the worker has left or the job was closed, or None.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class LeaseManager:
         self.lease = lease
         self.reason: Exception | None = None
         self.num_steps = 0
+        self.last_round: ReplicaPlan | None = None
         self._participant = participant
         self._presence = presence
         self._availability = availability
@@ -94,19 +96,12 @@ class LeaseManager:
         self._has_left = False
         self._leaving = threading.Lock()  # `TurnAwayWatch` can leave from another thread.
         self._is_excused = False
-        # This is the replica's plan in the round in which the worker has left.
-        self._last_round: ReplicaPlan | None = None
         self._verifier_missed_at: float | None = None
         self._next_search = 0.0
         self._next_pay_check = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, record_times=[job.time])
         self._wait = Wait()  # The wait that was logged last.
-
-    @property
-    def last_cursor(self) -> int | None:
-        """The cursor up to which a worker that has left must still train, or None."""
-        return None if self._last_round is None else self._last_round.cursor + self._last_round.steps
 
     @property
     def is_in_last_round(self) -> bool:
@@ -143,15 +138,11 @@ class LeaseManager:
         self._presence.set("working", error or "")
 
     def excuse(self) -> None:
-        """Note that the worker owes no further step."""
+        """Note that the worker owes no further update."""
         self._is_excused = True
 
-    def update(self, snapshot: JobSnapshot, spec: JobSpec, pay: PayTracker, *, has_delivered: bool = False) -> bool:
-        """Act on the job's present state, and return whether there is still anything to do in the slot.
-
-        Args:
-            has_delivered: Whether the first step of the current run has been uploaded.
-        """
+    def update(self, snapshot: JobSnapshot, spec: JobSpec, pay: PayTracker) -> bool:
+        """Act on the job's present state, and return whether there is still anything to do in the slot."""
         self.job = job = snapshot.job
         self.num_steps = pay.num_steps
         replica = snapshot.plan.find_replica(self.lease.id)
@@ -161,9 +152,8 @@ class LeaseManager:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
         # The verifier drops a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
-        if job.is_closed:  # A swarm's last record includes the round that has begun.
-            is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended
-            return is_round_open and self._finishes_round(replica, pay, drop_seconds)
+        if job.is_closed:  # The last record includes the round that has begun.
+            return not job.has_ended and self._finishes_round(replica, pay, drop_seconds)
 
         statuses = self._presence.statuses if self._presence.is_current else None
         standstill = find_standstill(job, snapshot.plan, self.lease, statuses or (), min_replicas=spec.min_replicas)
@@ -179,13 +169,13 @@ class LeaseManager:
             self.leave(JobUnavailableError(ASKED_TO_LEAVE))
         self.leave_if_turned_away()
         has_just_woken = self._availability.has_just_woken  # Then the job is not to blame for the lost time.
-        # The newcomers that complete a swarm's minimum may need hours to download the model and to qualify.
+        # The newcomers that complete a job's minimum may need hours to download the model and to qualify.
         awaits_newcomers = spec.min_replicas > 1 and not snapshot.plan.replicas and not self._wait.is_stalled
         if standstill is not None or has_just_woken or awaits_newcomers:
             pay.excuse_wait()
         try:
             pay.update(snapshot, is_training=can_train and has_verifier and not has_just_woken)
-            self._check_held_pay(spec, snapshot)
+            self._check_held_pay(snapshot)
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._leave_if_verifier_stays_away(spec, is_missing=statuses is not None and not has_verifier)
@@ -202,32 +192,26 @@ class LeaseManager:
             self._log_wait(spec, statuses)
         if self.reason is None:
             return True
-
-        # The verifier gives a worker that has left no time to catch up. So a stopped worker stays until its first
-        # update has arrived, or is overdue. A swarm's worker has caught up before it is on the roster.
-        is_catching_up = can_train and not has_delivered and not spec.round_kind.qualifies_newcomers
-        must_stay = is_catching_up and isinstance(self.reason, StoppedError) and pay.seconds_since_step < drop_seconds
-        if not must_stay:
-            self.try_to_leave()
+        self.try_to_leave()
         return not self._is_excused  # The worker trains on until the chain shows that it has left.
 
-    def _check_held_pay(self, spec: JobSpec, snapshot: JobSnapshot) -> None:
+    def _check_held_pay(self, snapshot: JobSnapshot) -> None:
         """Check the held pay after the first recorded step, and then now and then. Raises JobNotWorthwhileError."""
         now = self._participant.clock.now()
         if self.lease.id not in snapshot.paid_steps or now < self._next_pay_check:
             return
         self._next_pay_check = now + self._participant.maintenance_seconds
         try:
-            require_settlements(self._pay_log.update(self.job, spec), spec)
+            require_settlements(self._pay_log.update(self.job))
         except (RecoverableError, TransactionRejectedError) as error:
             self._warnings.warn(error)
 
     def _finishes_round(self, replica: ReplicaPlan | None, pay: PayTracker, drop_seconds: int) -> bool:
-        """Return whether the worker still owes steps of the round in which it has left, or the job was closed."""
-        if self._last_round is None:
-            self._last_round = replica
+        """Return whether the worker still owes the update of the round in which it has left, or the job was closed."""
+        if self.last_round is None:
+            self.last_round = replica
             pay.excuse_wait()
-        is_same_round = replica is not None and replica == self._last_round
+        is_same_round = replica is not None and replica == self.last_round
         # If the round stands still for twice the time that a drop takes, the worker gives it up.
         return is_same_round and not self._is_excused and pay.seconds_since_step < 2 * drop_seconds
 

@@ -1,198 +1,346 @@
-"""A worker's connection to the neighbouring pipeline stages. All tensors travel through the coordinator.
+"""A pipeline stage's link to its neighbours. Start at `PipelineSteps.run`.
 
-Threads download and decode the neighbours' tensors ahead of their use, and another thread encodes and signs the
-stage's outputs. So the device does not wait for that work.
+For each local step, the stage exchanges tensors with its neighbours through the relay, signs their digests, and waits
+until the step counts (`protocol.steps`). Only then does it apply the step. So all stages end the round with the same
+number of steps.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple, Self
 
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.payloads import load_output, max_output_bytes, save_output
-from sentinel_market.engine.steps.pipeline import PipelineLink, boundary_shape, decode_input, encode_output
-from sentinel_market.engine.steps.step import Update
-from sentinel_market.engine.values.batches import Batch, Microbatch
-from sentinel_market.engine.values.codecs.boundaries import get_codec
+from sentinel_market.engine.steps.payloads import load_boundary, save_boundary
+from sentinel_market.engine.steps.pipeline import (
+    PipelineLink,
+    boundary_shape,
+    decode_input,
+    encode_output,
+    find_receiver,
+    list_boundaries,
+)
+from sentinel_market.engine.steps.round import LocalUpdate, Update
+from sentinel_market.engine.steps.stage import Stage
+from sentinel_market.engine.steps.step import run_loaded
+from sentinel_market.engine.values.batches import Batch, LocalSteps
 from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.session import RETRY_SECONDS, JobSession
 from sentinel_market.protocol.market import Lease
-from sentinel_market.protocol.messages import ClaimDigests, TensorMessage
+from sentinel_market.protocol.messages import BoundaryDigests, LocalStepMessage, StopMessage
+from sentinel_market.protocol.relay import TensorKey, join_digests, max_tensor_bytes
+from sentinel_market.protocol.rounds import ReplicaPlan, number_step
+from sentinel_market.protocol.steps import StepCounter
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
-from sentinel_market.utils.mapped import Blob
-from sentinel_market.utils.text import short_address
-from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
-from worker.pay_tracker import StepId
+from sentinel_market.verification.claims import digest_start
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
-# The concurrent downloads in each direction. With two, data keeps flowing while one request waits for a round trip.
-_DOWNLOADS: Final = 2
+# The concurrent transfers in each direction. With two, data keeps flowing while one request waits for a round trip.
+_TRANSFERS: Final = 2
+_POLL_SECONDS: Final = 5.0
+"""A request for a tensor waits this long at the relay."""
+_PAUSE_SECONDS: Final = 0.01
+_RESEND_SECONDS: Final = 3.0
+"""A stage that has to wait asks this often whether the relay still has its tensors."""
 
 
-class _Received(NamedTuple):
-    codes: Tensor
-    values: Tensor
+def message_fields(job_id: str, plan: ReplicaPlan, stage: int) -> dict[str, Any]:
+    """Return the fields of a stage's `StepMessage` about the first step of a round."""
+    worker = plan.members[stage]
+    return {"job": job_id, "worker": worker, "run": plan.run, "replica": plan.replica, "cursor": plan.cursor}
 
 
-class StepLink(PipelineLink):
-    """The link of one step. Use it as a context manager.
+class _StoppedError(Exception):
+    """The current step can no longer count."""
+
+
+class PipelineSteps:
+    """A stage's part in the local steps of its replica.
 
     Args:
-        weights: The stage's weights in this step.
-        senders: The worker from which the tensors of each direction come, if the stage has that neighbour.
-        fields: The fields of a `StepMessage` about this step.
-        wait: Waits for a change in the session, and raises an error if the run has ended.
+        members: The lease of each stage.
+        stop_at: The clock's time at which this stage must begin its upload.
+        is_leaving: Returns whether the worker wants to end the round early. It raises an error if the round is over.
+        wait: Waits for a change in the session, and raises an error if the round is over.
+
+    Attributes:
+        newest_counted: The digest of this stage's message about the last step that it has applied.
     """
 
     def __init__(
         self,
         session: JobSession,
         model: StageTrainer,
-        weights: Tensor,
+        plan: ReplicaPlan,
+        members: Sequence[Lease],
+        *,
+        stop_at: float,
+        is_leaving: Callable[[], bool],
+        wait: Callable[[], None],
+    ) -> None:
+        self.newest_counted = ""
+        self._session = session
+        self._config = training_config(session.spec)
+        self._model = model
+        self._plan = plan
+        self._fields = message_fields(session.job_id, plan, model.stage)
+        self._stop_at = stop_at
+        self._is_leaving = is_leaving
+        self._wait_for_change = wait
+        self._counter = StepCounter(plan, partial(session.feed.read_local_step, plan, members))
+        self._step = 0  # The index of the current step.
+        self._has_stopped = False
+
+    def run(self, weights: Tensor, steps: LocalSteps) -> Update | None:
+        """Take the steps that count, and return their update, or None if no step counts.
+
+        A worker that has restarted begins again at the first step. It catches up if the relay still has the tensors.
+
+        Args:
+            weights: The stage's trained weights: fp32, shape [N].
+            steps: The rows of all steps of the round.
+
+        Raises:
+            NonFiniteError: A step that counts cannot be applied, so this stage has no update.
+        """
+        model, config = self._model, self._config
+        class_id = self._session.spec.compute_class.id
+        self.newest_counted = digest_start(model, weights, steps, config, class_id=class_id)
+        update = LocalUpdate(model, weights, config)
+        for step_batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+            try:
+                update.apply_step(lr, self._run_step(step_batch))
+            except _StoppedError:
+                break
+            except NonFiniteError as error:
+                self._report_divergence(error)
+                if self._step < self._counter.num_steps:
+                    raise
+                break
+            self._step += 1
+        return update.finish(with_secret=True) if update.num_steps else None
+
+    def _run_step(self, batch: Batch) -> tuple[MicrobatchOutput, ...]:
+        """Run the passes of the current step, sign them, and return their outputs once the step counts."""
+        self._check()
+        cursor = self._model.cursor = self._plan.cursor + self._step
+        with RelayLink(
+            self._session, self._model, batch, run=self._plan.run, cursor=cursor, check=self._check, wait=self._wait
+        ) as link:
+            outputs = run_loaded(self._model, batch, self._config, link)
+            received, sent = link.finish()
+            message = LocalStepMessage(
+                **self._fields | {"cursor": cursor}, previous=self.newest_counted, received=received, sent=sent
+            )
+            signed = self._session.publish(message, label=self._plan.run)
+            while self._counter.num_steps <= self._step:
+                link.wait()
+        self.newest_counted = signed.digest
+        return outputs
+
+    def _check(self) -> None:
+        """Post a stop if it is time. Raise `_StoppedError` if the feed has a stop before the current step."""
+        counter = self._counter
+        is_due = self._is_leaving() or self._session.participant.clock.now() >= self._stop_at
+        counter.update()
+        if counter.is_final and self._step >= counter.num_steps:
+            raise _StoppedError
+        # A stop before the first step would only hide the stage that holds up the pipeline.
+        if is_due and counter.num_steps:
+            self._post_stop(has_diverged=False)
+
+    def _wait(self) -> None:
+        self._wait_for_change()
+        self._check()
+
+    def _report_divergence(self, error: NonFiniteError) -> None:
+        """Stop the replica, and wait until the steps that count are final."""
+        number = number_step(self._session.spec, self._plan.replica, self._plan.cursor + self._step)
+        log.warning("Job %d: step %d has failed: %s.", self._session.snapshot.job.number, number, error)
+        self._post_stop(has_diverged=True)
+        while not self._counter.is_final:
+            self._wait_for_change()
+            self._counter.update()
+
+    def _post_stop(self, *, has_diverged: bool) -> None:
+        if not self._has_stopped and not self._counter.is_final:
+            self._has_stopped = True
+            message = StopMessage(**self._fields, has_diverged=has_diverged)
+            self._session.publish(message, label=self._plan.run)
+
+
+class _Received(NamedTuple):
+    digest: str
+    values: Tensor
+
+
+class RelayLink(PipelineLink):
+    """The link of one local step. Use it as a context manager, and keep it open until the step counts.
+
+    Threads get and decode the neighbours' tensors ahead of their use, and other threads encode and put the stage's
+    outputs. So the device does not wait for that work.
+
+    Args:
+        run, cursor: The step, as in `TensorKey`.
+        check: Is called after each pass. It raises an error to end the step.
+        wait: Waits for a change in the session, and raises as `check` does.
+    """
+
+    def __init__(
+        self,
+        session: JobSession,
+        model: Stage,
         batch: Batch,
         *,
-        senders: Mapping[Direction, Lease],
-        fields: Mapping[str, Any],
+        run: str,
+        cursor: int,
+        check: Callable[[], None],
         wait: Callable[[], None],
     ) -> None:
         self._session = session
-        self._model = model
-        self._weights = weights
-        self._batch = batch
-        self._senders = senders
-        self._fields = fields
-        self._step = StepId(fields["run"], fields["cursor"])
-        self._wait = wait
+        self._coordinator = session.participant.coordinator
+        self._clock = session.participant.clock
         self._config = training_config(session.spec)
+        self._model = model
+        self._batch = batch
+        self._run = run
+        self._cursor = cursor
+        self._check = check
+        self._wait = wait
+        self._warnings = WarningLog(log)
         self._closed = threading.Event()
+        self._encoder = ThreadPoolExecutor(1, "encode")
+        self._uploader = ThreadPoolExecutor(_TRANSFERS, "put")
         self._outputs = [MicrobatchOutput()] * len(batch.microbatches)
-        self._sender = ThreadPoolExecutor(1, "send")
-        self._weights_digest = self._sender.submit(digest_weights, weights)
-        self._sent: list[Future[None]] = []
+        self._encodings: list[Future[None]] = []
+        self._uploads: list[Future[None]] = []
+        self._sent: dict[TensorKey, bytes] = {}
         self._received: dict[tuple[Direction, int], Future[_Received | None]] = {}
+        self._resend_at = self._clock.now() + _RESEND_SECONDS
 
     def __enter__(self) -> Self:
-        for direction in self._senders:
-            downloads = ThreadPoolExecutor(_DOWNLOADS, "receive")
-            for index in range(len(self._batch.microbatches)):
-                future = self._received[direction, index] = downloads.submit(self._fetch, direction, index)
-                future.add_done_callback(lambda _, session=self._session: session.wake())  # type: ignore[misc]
-            downloads.shutdown(wait=False)
+        for direction, sender in list_boundaries(self._model.num_stages):
+            if find_receiver(sender, direction) == self._model.stage:
+                downloads = ThreadPoolExecutor(_TRANSFERS, "get")
+                for key in self._list_keys(sender, direction):
+                    future = self._received[direction, key.microbatch] = downloads.submit(self._get, key)
+                    future.add_done_callback(self._wake)
+                downloads.shutdown(wait=False)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        self._sender.shutdown()  # Finished passes are published, even if the step has diverged since.
+        self._encoder.shutdown(cancel_futures=True)
+        self._uploader.shutdown(wait=False, cancel_futures=True)
 
     def receive(self, direction: Direction, index: int) -> Tensor | None:
-        received = self._find_received(direction, index)
+        future = self._received[direction, index]
+        received = future.result() if future.done() else None
         return None if received is None else received.values
 
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
-        inputs = self._coded_inputs(index)
-        if direction == "forward":
-            # The claim of a forward pass has no output gradient, even if the next stage has sent it early.
-            inputs = replace(inputs, output_gradient=None)
-        self._sent.append(self._sender.submit(self._publish, direction, index, inputs, output))
+        self._encodings.append(self._encoder.submit(self._encode, direction, index, output))
+        self._check()
 
     def wait(self) -> None:
         self._wait()
+        if self._clock.now() >= self._resend_at and not self._is_sending:
+            self._resend_at = self._clock.now() + _RESEND_SECONDS
+            self._start_upload(self._resend_lost)
 
     def flush(self) -> tuple[MicrobatchOutput, ...]:
-        for future in self._sent:
+        for future in self._encodings:
             future.result()
         return tuple(self._outputs)
 
-    def digest_step(self, update: Update) -> ClaimDigests:
-        """Return the digests of the claim about the whole step, once it is complete."""
-        inputs = tuple(self._coded_inputs(index) for index in range(len(self._batch.microbatches)))
-        return self._digest(inputs, update)
+    def finish(self) -> tuple[BoundaryDigests, BoundaryDigests]:
+        """Wait until the relay has all outputs. Return the digests of the received and of the sent tensors."""
+        while self._is_sending:
+            self._wait()
+        received, sent = {}, {}
+        for direction, sender in list_boundaries(self._model.num_stages):
+            keys = self._list_keys(sender, direction)
+            if sender == self._model.stage:
+                sent[direction] = join_digests(digest_blob(self._sent[key]) for key in keys)
+            elif keys[0].receiver == self._model.stage:
+                tensors = [self._received[direction, key.microbatch].result() for key in keys]
+                received[direction] = join_digests(tensor.digest for tensor in tensors if tensor is not None)
+        return BoundaryDigests(**received), BoundaryDigests(**sent)
 
-    def _digest(self, inputs: tuple[Microbatch, ...], update: Update) -> ClaimDigests:
-        batch = replace(self._batch.take_steps(update.num_steps), microbatches=inputs)
-        claim = StepClaim(self._weights, batch, update)
-        class_id = self._model.process.spec.compute_class.id
-        weights_digest = self._weights_digest.result()
-        return digest_claim(self._model, claim, self._config, class_id=class_id, weights_digest=weights_digest)
+    @property
+    def _is_sending(self) -> bool:
+        return not all(future.done() for future in (*self._encodings, *self._uploads))
 
-    def _find_received(self, direction: Direction, index: int) -> _Received | None:
-        future = self._received.get((direction, index))
-        return future.result() if future is not None and future.done() else None
+    def _list_keys(self, stage: int, direction: Direction) -> list[TensorKey]:
+        indices = range(len(self._batch.microbatches))
+        return [TensorKey(self._run, self._cursor, stage, direction, index) for index in indices]
 
-    def _coded_inputs(self, index: int) -> Microbatch:
-        activation = self._find_received("forward", index)
-        gradient = self._find_received("backward", index)
-        return replace(
-            self._batch.microbatches[index],
-            activation=None if activation is None else activation.codes,
-            output_gradient=None if gradient is None else gradient.codes,
-        )
+    def _wake(self, _: object) -> None:
+        self._session.wake()
 
-    def _publish(self, direction: Direction, index: int, inputs: Microbatch, output: MicrobatchOutput) -> None:
-        """Encode the output of a pass, sign it, and queue its upload.
+    def _encode(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
+        encoded = encode_output(output, self._config)
+        self._outputs[index] = MicrobatchOutput(losses=encoded.losses)
+        codes = encoded.activation if direction == "forward" else encoded.input_gradient
+        if codes is not None:  # The first stage sends no gradient.
+            key = TensorKey(self._run, self._cursor, self._model.stage, direction, index)
+            self._sent[key] = save_boundary(direction, codes)
+            self._start_upload(lambda: self._put([key]))
 
-        A tensor that is in the feed from before a restart is never reused. It may come from other weights than the
-        weights named in this claim, which would make the claim false.
-        """
-        sent = encode_output(output, self._config)
-        if direction == "forward":
-            self._outputs[index] = sent
-        elif self._model.is_last or self._outputs[index].activation is not None:
-            # The claim of a backward pass also covers the activation that was sent earlier.
-            self._outputs[index] = replace(sent, activation=self._outputs[index].activation)
-        else:
-            return  # The activation could not be encoded, so there is no claim to sign.
-        if direction == "backward" and self._model.is_first:
-            return
-        blob = save_output(sent)
-        claim = self._digest((inputs,), Update((self._outputs[index],), None))
-        message = TensorMessage(
-            **self._fields, direction=direction, microbatch=index, claim=claim, blob=digest_blob(blob)
-        )
-        self._session.publish(message, label=self._step, blobs=[blob])
+    def _start_upload(self, upload: Callable[[], None]) -> None:
+        future = self._uploader.submit(upload)
+        future.add_done_callback(self._wake)
+        self._uploads.append(future)
 
-    def _fetch(self, direction: Direction, index: int) -> _Received | None:
-        """Wait for a neighbour's tensor, and decode it. A malformed tensor is treated as if it never arrived."""
-        sender = self._senders[direction]
-        feed = self._session.feed
-        step = self._step
-        microbatch = self._batch.microbatches[index]
-        replica = self._fields["replica"]
-        part = (direction, index)
-        try:
+    def _put(self, keys: Iterable[TensorKey]) -> None:
+        """Put tensors into the relay, and try again until the step is over."""
+        for key in keys:
             while not self._closed.is_set():
-                signed = feed.find_step_message(
-                    TensorMessage, sender, step.run, replica=replica, cursor=step.cursor, part=part, wait=RETRY_SECONDS
-                )
-                if signed is None:
-                    continue
-                with suppress(CoordinatorUnavailableError):
-                    max_bytes = max_output_bytes(self._model, self._config)
-                    blob = self._session.fetch_blob(signed.message.blob, max_bytes=max_bytes)
-                    if blob is not None:
-                        return self._decode(blob, direction, microbatch)
-                self._closed.wait(RETRY_SECONDS)
-        except MalformedError as error:
-            log.warning(
-                "Worker %s sent a malformed tensor, and will be dropped: %s.", short_address(sender.worker), error
-            )
-        return None
+                try:
+                    self._coordinator.put_tensor(self._session.job_id, key, self._sent[key])
+                    break
+                except CoordinatorUnavailableError as error:
+                    self._warnings.warn(error)
+                    if isinstance(error, RequestRefusedError) and error.status == HTTPStatus.CONFLICT:
+                        break  # A second copy of this worker's key has put another tensor.
+                    self._closed.wait(RETRY_SECONDS)
 
-    def _decode(self, blob: Blob, direction: Direction, microbatch: Microbatch) -> _Received:
-        output = load_output(blob, self._model, self._config)
-        shape = boundary_shape(self._model, microbatch)
-        codes = output.activation if direction == "forward" else output.input_gradient
-        codes = get_codec(self._config, direction).require_valid(codes, "the tensor", shape)
-        return _Received(codes, decode_input(codes, direction, shape, self._config))
+    def _resend_lost(self) -> None:
+        """Put the tensors again that a restart of the relay has lost."""
+        with suppress(CoordinatorUnavailableError):
+            digests = self._coordinator.get_relay_digests(self._session.job_id, self._run, self._cursor)
+            self._put([key for key in list(self._sent) if not digests.find(key.stage, key.direction, key.microbatch)])
+
+    def _get(self, key: TensorKey) -> _Received | None:
+        """Wait for a neighbour's tensor, and decode it. A malformed tensor is treated as if it never arrived."""
+        config = self._config
+        shape = boundary_shape(self._model, self._batch.microbatches[key.microbatch])
+        max_bytes = max_tensor_bytes(self._session.spec)
+        while not self._closed.is_set():
+            try:
+                data = self._coordinator.get_tensor(self._session.job_id, key, max_bytes=max_bytes, wait=_POLL_SECONDS)
+                if data is not None:
+                    codes = load_boundary(data, key.direction, shape, config)
+                    return _Received(digest_blob(data), decode_input(codes, key.direction, shape, config))
+                self._closed.wait(_PAUSE_SECONDS)
+            except CoordinatorUnavailableError:
+                self._closed.wait(RETRY_SECONDS)
+            except MalformedError as error:
+                log.warning("Stage %d has sent a malformed tensor: %s.", key.stage, error)
+                return None
+        return None

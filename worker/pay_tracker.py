@@ -1,9 +1,8 @@
 """Compare the steps that a worker has computed with those that the chain has paid, to limit its unpaid work.
 
-A worker computes first, and a round record pays it later. Training pauses while too many steps wait for a record.
-The worker leaves a job that stalls, does not pay, or pays much less for an hour than it promised.
-Its log shows the real hourly pay, and all work that went unpaid. A record only holds the pay, which
-`worker.held_pay` follows from there.
+A worker computes first, and a round record pays it later. The worker leaves a job that stalls, does not pay, or pays
+less for an hour than the worker's owner accepts. Its log shows the real hourly pay, and all work that went unpaid.
+A record only holds the pay, which `worker.held_pay` follows from there.
 """
 
 from __future__ import annotations
@@ -22,34 +21,20 @@ from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_se
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import JobUnavailableError
 from sentinel_market.utils.text import format_count
-from worker.speed import DeliveredSpeed
 
 log = logging.getLogger(__name__)
 
 _LOG_SECONDS: Final = 60
 _NUM_TIMED_UPDATES: Final = 5
 """The speed is the median of this many updates, so that one sleep or one slow start does not count."""
-_WARM_UP_SECONDS: Final = 60
-"""A lease must have computed for this long before its speed counts."""
-_MAX_SLOWDOWN: Final = 4
-"""A job counts as slow once its steps have taken this many times their promised time, plus `_GRACE_SECONDS`."""
+_MISSED_PERCENT: Final = 5
+"""The steps that an honest worker may lose to deadlines, as a percentage of its paid steps."""
 _GRACE_SECONDS: Final = 600
+"""This much time on the roster need not be paid, so that a slow start does not end a lease."""
 
 
 class JobNotWorthwhileError(JobUnavailableError):
     """The job has stalled, does not pay this worker's steps, or pays too little for its time."""
-
-
-class StepId(NamedTuple):
-    """The id of a step.
-
-    Attributes:
-        run: The id of the training run, which is an unbroken series of steps by the same workers.
-        cursor: The number of batches that the replica has read before the step.
-    """
-
-    run: str
-    cursor: int
 
 
 class _Update(NamedTuple):
@@ -57,54 +42,32 @@ class _Update(NamedTuple):
     seconds: float
 
 
-def is_underpaid(*, price: int, steps: int, seconds: float, promised_seconds: float, min_hourly_pay: int) -> bool:
-    """Return whether a job is several times slower than it promised, and so pays less than the worker's minimum.
-
-    Args:
-        price: The pay for a step, in base units.
-        steps: The steps that the worker has done in `seconds` on the roster.
-        promised_seconds: The time of a step that follows from the job file.
-    """
-    is_slow = seconds > _GRACE_SECONDS + _MAX_SLOWDOWN * promised_seconds * (steps + 1)
-    return is_slow and hourly_price(price * steps, seconds) < min_hourly_pay
+def describe_low_pay(hourly_pay: int, min_hourly_pay: int) -> str:
+    """Return a worker's reason for skipping or leaving a job that pays too little. Amounts are in base units."""
+    return f"it pays this machine {show_amount(hourly_pay)} an hour, and --min-pay needs {show_amount(min_hourly_pay)}"
 
 
 class PayTracker:
     """The unpaid and the paid steps of one worker, from its claim of a slot until it leaves.
 
-    A step is unrecorded until the cursor of a round record passes it, or its run ends. Then it is decided. A decided
-    step is paid only if the record also lists it under `work`. An update has the `StepId` of its first local step.
+    An update is unrecorded until a record ends its round. Then its steps are decided. A decided step is paid only if
+    the record lists it under `work`.
 
     Args:
         price: The pay for a step, in base units.
-        promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
         min_hourly_pay: The owner's minimum, in base units.
-        speed: Receives the measured step times, and corrects the worker's listing.
     """
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        lease: Lease,
-        clock: Clock,
-        *,
-        price: int,
-        promised_seconds: float | None,
-        min_hourly_pay: int,
-        speed: DeliveredSpeed,
-    ) -> None:
-        self._speed = speed
+    def __init__(self, spec: JobSpec, lease: Lease, clock: Clock, *, price: int, min_hourly_pay: int) -> None:
         self._clock = clock
         self._spec = spec
-        self._promised_seconds = promised_seconds
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
         self._price = price
-        self._expected_seconds = promised_seconds  # Unlike the promise, it follows the delivered speed.
         self._pipeline: tuple[LeaseId, ...] = ()  # The workers of its replica at the last `update`.
         self._step_seconds: deque[float] = deque(maxlen=_NUM_TIMED_UPDATES)
         self._next_log_time = self._clock.now() + _LOG_SECONDS
-        self._unrecorded: dict[StepId, _Update] = {}
+        self._unrecorded: dict[str, _Update] = {}  # By `ReplicaPlan.run`.
         self._decided_steps = 0
         self._decided_seconds = 0.0
         self._paid_steps = 0
@@ -125,9 +88,9 @@ class PayTracker:
     def _num_unrecorded(self) -> int:
         return sum(update.num_steps for update in self._unrecorded.values())
 
-    def add_step(self, step: StepId, seconds: float, num_steps: int = 1) -> None:
-        """Count an update that has been published, with the time that it took and its local steps."""
-        self._unrecorded[step] = _Update(num_steps, seconds)
+    def add_update(self, run: str, *, num_steps: int, seconds: float) -> None:
+        """Count the published update of a round, given by its `ReplicaPlan.run`, with the time that its steps took."""
+        self._unrecorded[run] = _Update(num_steps, seconds)
         if not self._step_seconds:
             self._next_log_time = 0.0
         self._step_seconds.append(seconds / num_steps)
@@ -149,7 +112,7 @@ class PayTracker:
             is_training: Whether nothing but the job's own pace has held up the worker since the last call.
 
         Raises:
-            JobNotWorthwhileError: The job has stalled, does not pay, or pays much less than it promised.
+            JobNotWorthwhileError: The job has stalled, does not pay, or pays less than `min_hourly_pay`.
         """
         now = self._clock.now()
         if is_training:
@@ -161,23 +124,15 @@ class PayTracker:
         limit = max_stall_seconds(self._spec)
         if now - self._progress_time > limit:
             raise JobNotWorthwhileError(f"it has stood still for {limit // 60} minutes")
-        if self._promised_seconds is not None and is_underpaid(
-            price=self._price,
-            steps=self.num_steps + self._spec.training.local_steps - 1,  # Count the local steps in progress too.
-            seconds=self._training_seconds,
-            promised_seconds=self._promised_seconds,
-            min_hourly_pay=self._min_hourly_pay,
-        ):
-            actual = show_amount(hourly_price(self._price * self.num_steps, self._training_seconds))
-            raise JobNotWorthwhileError(f"it pays this machine only {actual} an hour")
+        self._require_min_pay()
 
     def decide_steps(self, snapshot: JobSnapshot) -> None:
         """Count the steps that a record has covered, or that no record can pay any more. Log the unpaid ones."""
         replica = None if snapshot.job.has_ended else snapshot.plan.find_replica(self._worker)
         newly_decided = 0
-        for step in list(self._unrecorded):
-            if replica is None or step.run != replica.run or step.cursor < replica.cursor:
-                update = self._unrecorded.pop(step)
+        for run in list(self._unrecorded):
+            if replica is None or run != replica.run:
+                update = self._unrecorded.pop(run)
                 newly_decided += update.num_steps
                 self._decided_seconds += update.seconds
         self._decided_steps += newly_decided
@@ -201,70 +156,59 @@ class PayTracker:
             reason = "this worker has left its slot"
         elif any(member not in job.holders for member in self._pipeline):
             reason = "another stage of its pipeline was dropped or has left"
-        elif self._spec.is_swarm:
-            reason = "its replica missed the round's deadline"
         else:
-            reason = "the verifier's record left that work out"
+            reason = "its replica missed the round's deadline"
         log.info("Job %d, record %d: %s went unpaid, because %s.", job.number, job.rounds, work, reason)
 
     def log_pay(self, snapshot: JobSnapshot) -> None:
         """Log the hourly pay over all the time in the slot, with every wait.
 
-        Steps that await a record count as pending pay, or else the rate would lag by up to three rounds.
+        Steps that await a record count as pending pay, or else the rate would lag by a round.
         """
         earned = self._price * self._paid_steps
         pending = self._price * self._num_unrecorded
         seconds_in_slot = max(1, self._clock.now() - self._start_time)
         hourly = hourly_price(earned + pending, seconds_in_slot)
-        expected = "unknown"
-        if self._expected_seconds is not None:
-            expected = show_amount(hourly_price(self._price, self._expected_seconds))
         log.info(
-            "Job %d: %s %s and %s pending, which is %s an hour (expected: %s).",
+            "Job %d: %s recorded and %s pending, which is %s an hour.",
             snapshot.job.number,
             show_amount(earned),
-            "recorded" if self._spec.round_kind.has_pay_periods else "earned",
             show_amount(pending),
             show_amount(hourly),
-            expected,
         )
+
+    def _require_min_pay(self) -> None:
+        """Raise JobNotWorthwhileError if the time on the roster, with all its waits, has paid too little."""
+        seconds = self._training_seconds
+        # The round in progress may have all its steps.
+        pay = self._price * (self.num_steps + self._spec.training.local_steps)
+        if seconds > _GRACE_SECONDS and hourly_price(pay, seconds - _GRACE_SECONDS) < self._min_hourly_pay:
+            raise JobNotWorthwhileError(describe_low_pay(hourly_price(pay, seconds), self._min_hourly_pay))
 
     def _require_enough_paid(self) -> None:
         """Raise JobNotWorthwhileError if too many decided steps were not paid.
 
         An honest job discards steps too, as when another stage cheats. So the limit grows with the paid steps.
         """
-        # `limit` is the most steps that may be unrecorded at once, by count and by time at the mean speed so far.
+        # `limit` is the steps of a few rounds, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
         if self._decided_seconds > 0:
             steps_in_time = int(max_unrecorded_seconds(self._spec) * self._decided_steps / self._decided_seconds)
             limit = min(limit, 1 + steps_in_time)
         unpaid = self._decided_steps - self._paid_steps
-        # An honest update can miss a swarm's deadline in any round, so the allowance grows with the paid steps.
-        missed = self._paid_steps * self._spec.round_kind.missed_percent // 100
+        # An honest update can miss the deadline of any round, so the allowance grows with the paid steps.
+        missed = self._paid_steps * _MISSED_PERCENT // 100
         # Tolerate `limit` unpaid steps, and one more for every two paid steps, up to twice the limit.
         if unpaid - missed > limit + min(limit, self._paid_steps // 2):
             raise JobNotWorthwhileError(f"its records have left {unpaid} steps of this worker unpaid")
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
-        """Learn the speed, and log the step and the pay. That happens after the first step, and then once a minute."""
+        """Log the step and the pay. That happens after the first step, and then once a minute."""
         if not self._step_seconds or self._clock.now() < self._next_log_time:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         seconds = median_low(self._step_seconds)
-        if self._promised_seconds is not None and self._decided_seconds >= _WARM_UP_SECONDS:
-            self._expected_seconds = self._speed.learn(self._spec, seconds)
         steps = snapshot.job.terms.steps
         step = min(steps, snapshot.plan.recorded_steps + self._num_unrecorded)
         log.info("Job %d: step %d/%d, %.1f s/step.", snapshot.job.number, step, steps, seconds)
         self.log_pay(snapshot)
-
-    def may_start_step(self) -> bool:
-        """Return whether the unrecorded work is below its limit."""
-        steps = self._num_unrecorded
-        seconds = sum(update.seconds for update in self._unrecorded.values())
-        return steps < max_unrecorded_steps(self._spec) and seconds < max_unrecorded_seconds(self._spec)
-
-    def is_unrecorded(self, step: object) -> bool:
-        """Return whether a record may still pay this step."""
-        return step in self._unrecorded

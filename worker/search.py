@@ -42,6 +42,7 @@ from worker.job_selection import (
     find_missing_stake,
     require_worthwhile,
     should_switch,
+    stated_hourly_pay,
 )
 from worker.lease import AWAITS_SUBMITTER, VERIFIER_IS_AWAY, JobIdleError
 
@@ -194,7 +195,7 @@ class JobSearch:
         spec = self._policy.choose_class(spec)
         terms = job.terms
         deployment = participant.chain.deployment
-        hourly_pay = require_worthwhile(
+        require_worthwhile(
             job,
             spec,
             self._policy,
@@ -203,7 +204,7 @@ class JobSearch:
             grace_period=deployment.grace_period,
         )
         pay = read_pay(participant.chain, job, participant.account)
-        require_settlements(pay, spec)
+        require_settlements(pay)
         # The verifier would turn the worker away, which blocks the slot for the minimum hold.
         if job.id in self._struck_jobs and (pay.position.steps.held or pay.position.steps.frozen):
             reason = "the EMA check has struck this worker out, and no replay has cleared it"
@@ -229,6 +230,7 @@ class JobSearch:
             return None
         if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
             raise JobIdleError(AWAITS_SUBMITTER)
+        hourly_pay = stated_hourly_pay(job, spec)
         opening = describe_opening(
             job, slot, statuses, hourly_pay=hourly_pay, full_verifier=full_verifier, min_replicas=spec.min_replicas
         )

@@ -1,6 +1,6 @@
 """The worker as a long-running program: it finds a job, loads its model, claims a slot, trains, and collects its pay.
 
-`sentinel run worker` calls `serve`, which repeats `Worker.serve_best_job`. The training itself is in `worker.loop`.
+`sentinel run worker` calls `serve`, which repeats `Worker.serve_best_job`. The training itself is in `worker.round`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
-from sentinel_market.node.estimates.traffic import describe_worker_traffic
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import JobProcess, require_working_devices
 from sentinel_market.node.kept_states import STATES_FOLDER, KeptStates
@@ -27,7 +26,6 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
-from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
@@ -37,7 +35,6 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
     FatalError,
-    JobUnavailableError,
     ProcessFailedError,
     RecoverableError,
     SentinelError,
@@ -50,12 +47,11 @@ from sentinel_market.utils.text import escape_controls, format_duration, short_a
 from worker.drops import LeaseHistory
 from worker.held_pay import HeldPayLog
 from worker.lease import LeaseManager, TurnAwayWatch
-from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError
+from worker.round import train_lease
 from worker.search import NOT_ABOUT_THE_JOB, Candidate, JobSearch
-from worker.speed import DeliveredSpeed
 from worker.state import find_earlier_job
-from worker.trainer import StageTrainer, require_timely_step, require_trial_pass
+from worker.trainer import StageTrainer, require_paying_step, require_trial_pass
 
 log = logging.getLogger(__name__)
 
@@ -197,9 +193,7 @@ class Worker:
             on_failure=self._handle_failure,
             struck_jobs=self._history.struck_jobs,
         )
-        self._speed = DeliveredSpeed(options.policy, heartbeat)
         self._kept = KeptStates(participant.directory)
-        self._served_job_ids: set[str] = set()
         self._checked_error: Exception | None = None
         self._may_hold_slot = True
         self._unexplained_lease: tuple[Job, Lease] | None = None  # The newest lease, until its end is logged.
@@ -227,10 +221,9 @@ class Worker:
                 trainer = self._prepare_trainer(
                     job, candidate.spec, candidate.slot, stopping=self._availability.interrupting
                 )
-                if self._speed.slowdown > 1:
-                    self._require_min_pay(candidate, trainer)
-                elif job.id in self._served_job_ids:  # The worker may have lost its last slot here by being slow.
-                    require_timely_step(trainer, candidate.spec, self._participant.clock)
+                if self._policy.machine is not None:
+                    clock = self._participant.clock
+                    require_paying_step(trainer, candidate.spec, self._policy, clock, price=job.terms.price)
                 self._require_disk(job, candidate.spec)  # The download of a base model may have taken the room.
                 # Loading a model can take minutes, in which the owner may have paused the worker.
                 lease = self._claim_slot(candidate) if self._may_claim() else None
@@ -286,15 +279,8 @@ class Worker:
         needed = worker_disk_bytes(spec)
         own = find_earlier_job(self._participant, job.id, spec) or job
         self._kept.make_room(own.id, needed, max_bytes=self._policy.max_disk_bytes)
-        present = self._kept.count_bytes(own.id) if spec.training.has_local_steps else 0
+        present = self._kept.count_bytes(own.id)
         self._policy.require_disk(spec, needed, self._participant.directory, present=present, stages=job.terms.stages)
-
-    def _require_min_pay(self, candidate: Candidate, trainer: StageTrainer) -> None:
-        """Measure a slow machine again. Raise JobUnavailableError if the slot now pays less than the owner's price."""
-        seconds = require_timely_step(trainer, candidate.spec, self._participant.clock)
-        pay = hourly_price(candidate.job.terms.price, self._speed.learn(candidate.spec, seconds))
-        if pay < self._policy.hourly_price and not self._policy.has_default_price:
-            raise JobUnavailableError(f"it pays only {show_amount(pay)} an hour at the present speed; see --min-pay")
 
     def _prepare_trainer(self, job: Job, spec: JobSpec, slot: int, *, stopping: threading.Event) -> StageTrainer:
         """Start the job's process and try a pass, so that little can fail after the claim.
@@ -310,7 +296,7 @@ class Worker:
         policy.require_model_access(spec.model, job.submitter)
         self.close()
         log.info("Job %d: loading %s.", job.number, escape_controls(spec.model.name))
-        reuse_freed_memory(of_any_size=not spec.is_swarm)
+        reuse_freed_memory(of_any_size=False)
         process = JobProcess(
             spec,
             [stage],
@@ -347,12 +333,8 @@ class Worker:
             candidate.slot,
             *map(show_amount, (job.terms.price, job.terms.stake, job.terms.deposit)),
         )
-        if candidate.spec.round_kind.has_pay_periods:
-            wait = format_duration(pay_wait_seconds(candidate.spec))
-            log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
-        if self._policy.machine is not None:
-            traffic = describe_worker_traffic(candidate.spec, self._policy.machine)
-            log.info("Job %d: expect about %s, after the first download.", job.number, traffic)
+        wait = format_duration(pay_wait_seconds(candidate.spec))
+        log.info("Job %d holds pay until an audit has passed: about %s if all slots train.", job.number, wait)
         return lease
 
     def _hold_slot(self, job: Job, lease: Lease) -> None:
@@ -364,7 +346,6 @@ class Worker:
         """
         participant = self._participant
         self._search.note_claim(job)
-        self._served_job_ids.add(job.id)
         self._may_hold_slot = True
         self._unexplained_lease = job, lease
         self._heartbeat.set_busy(True)
@@ -436,12 +417,13 @@ class Worker:
     def _train(self, spec: JobSpec, lease_manager: LeaseManager, trainer: StageTrainer) -> None:
         """Connect to the job, train until the lease is over, and finish the uploads that a record may still pay."""
         trainer.process.stopping = self._abandoning  # A worker that is stopped finishes its round.
-        with JobSession(self._participant, lease_manager.job.id, spec, topic=EMPTY_TOPIC) as session:
+        lease = lease_manager.lease
+        with JobSession(self._participant, lease.job, spec, topic=EMPTY_TOPIC, worker=lease.id) as session:
             try:
-                train_lease(session, lease_manager, trainer, policy=self._policy, speed=self._speed)
+                train_lease(session, lease_manager, trainer, policy=self._policy)
             finally:
                 is_leaving = lease_manager.reason is not None
-                if is_leaving or lease_manager.lease.id in session.snapshot.job.holders:
+                if is_leaving or lease.id in session.snapshot.job.holders:
                     stop_seconds = self._participant.chain.deployment.stop_seconds
                     session.flush(FLUSH_SECONDS if self._abandoning.is_set() else stop_seconds)
 

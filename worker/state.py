@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 
 from sentinel_market.engine.steps.checkpoint import Checkpoint
@@ -13,7 +13,6 @@ from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.kept_states import KeptStates
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.session import JobSession
-from sentinel_market.protocol.costs.storage import checkpoint_bytes, count_catch_up_updates, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import CoordinatorUnavailableError, SpecError, TransactionRejectedError
@@ -23,16 +22,13 @@ log = logging.getLogger(__name__)
 
 
 class StageState:
-    """The weights and the optimizer state of one lease. Call `close` at the end, so that the newest state is kept."""
+    """The weights and the outer momentum of one lease. Each new state is also kept on the disk."""
 
-    def __init__(self, session: JobSession, model: StageLayout, *, max_disk_bytes: int) -> None:
+    def __init__(self, session: JobSession, model: StageLayout) -> None:
         self._session = session
         self._model = model
-        self._max_disk_bytes = max_disk_bytes
         self._kept = KeptStates(session.participant.directory)
         self._cached = CachedState()
-        self._kept_steps = 0  # The steps of the newest state on the disk.
-        self._num_unkept = 0  # The updates that have been applied since that state.
 
     def catch_up(
         self, job: Job, *, wait: Callable[[CoordinatorUnavailableError], None], after_step: Callable[[], None]
@@ -41,7 +37,6 @@ class StageState:
         session = self._session
         if self._cached.state is None:
             self._cached = self._read(job) or self._continue_earlier_job() or CachedState()
-            self._kept_steps = self._cached.steps
         records = session.participant.chain.market.iter_records(job)
         source = CheckpointSource(
             session.participant.coordinator,
@@ -49,55 +44,29 @@ class StageState:
             session.spec,
             wait=wait,
             on_base=self._keep_base,
-            on_step=self.note_step,
+            on_step=self._keep,
         )
         state = source.rebuild(self._model, records, cached=self._cached, after_step=after_step)
         self._cached.state = state
         self._cached.steps = job.recorded_steps
         return state
 
-    def note_step(self, state: Checkpoint, steps: int) -> None:
-        """Take the state after an update, which has this many of the job's steps. It may be ahead of the records."""
-        spec = self._session.spec
+    def _keep(self, state: Checkpoint, steps: int) -> None:
+        """Take a state that has this many of the job's steps, and keep it on the disk."""
         self._cached.state = state
         self._cached.steps = steps
-        self._num_unkept += 1
-        # Without local steps, keeping a state copies it. This interval limits that to twice the bytes of the updates.
-        interval = 1 if spec.training.has_local_steps else count_catch_up_updates(spec) // 2
-        # A single replica runs ahead. If it kept replacing its unrecorded state, none would ever become usable.
-        is_recorded = self._kept_steps <= self._session.snapshot.job.recorded_steps
-        if self._num_unkept >= interval and is_recorded:
-            self._keep(state.to_parts(), steps)
-
-    def close(self) -> None:
-        """Keep the newest state, and free its memory. A later `catch_up` starts from the disk."""
-        cached = self._cached
-        if cached.state is not None and self._num_unkept:
-            self._keep(cached.state.to_parts(), cached.steps)
-        self._cached = CachedState()
+        self._kept.write(self._session.job_id, self._model.stage, steps, parts=state.to_parts())
 
     def _keep_base(self, blob: Blob | None, steps: int) -> None:
-        """Replace the job's states, which have proved useless, with a downloaded checkpoint if there is one."""
+        """Replace the job's state, which has proved useless, with a downloaded checkpoint if there is one."""
         self._kept.delete(self._session.job_id)
-        self._kept_steps = 0
         if blob is not None:
-            self._keep([blob], steps)
-
-    def _keep(self, parts: Sequence[Blob], steps: int) -> None:
-        session, spec = self._session, self._session.spec
-        self._kept_steps = steps
-        self._num_unkept = 0
-        if not spec.training.has_local_steps:  # Otherwise `worker_disk_bytes` includes the state.
-            needed = worker_disk_bytes(spec) + 2 * checkpoint_bytes(spec, spec.parallelism.stages)
-            if not self._kept.make_room(session.job_id, needed, max_bytes=self._max_disk_bytes):
-                return
-        recorded_steps = session.snapshot.job.recorded_steps
-        self._kept.write(session.job_id, self._model.stage, steps, parts=parts, recorded_steps=recorded_steps)
+            self._kept.write(self._session.job_id, self._model.stage, steps, parts=[blob])
 
     def _read(self, job: Job) -> CachedState | None:
-        """Return the newest kept state from which a job's records may lead on, or None."""
+        """Return the kept state of a job, or None."""
         model = self._model
-        steps = self._kept.find_steps(job.id, model.stage, recorded_steps=job.recorded_steps)
+        steps = self._kept.find_steps(job.id, model.stage)
         if steps is None:
             return None
         state = self._kept.read(job.id, model.stage, steps, size=model.size)
@@ -115,14 +84,14 @@ class StageState:
             cached = self._read(earlier)
             if spec is None or cached is None:
                 return None
-            # A swarm's worker lacks the last merged update, which the coordinator has copied to the new job.
+            # The worker lacks the last merged update, which the coordinator has copied to the new job.
             source = CheckpointSource(coordinator, session.job_id, spec)
             start = session.spec.start.checkpoint
             # Anyone can name a digest. The job must store the checkpoint, or our gradients could leak its weights.
             if source.is_stored(start):
                 state = source.advance(self._model, market.iter_records(earlier), cached=cached)
                 if state is not None:
-                    self._keep(state.to_parts(), 0)
+                    self._keep(state, 0)
                     self._kept.delete(earlier.id)
                     log.info("Going on from the state that this machine has kept of job %d.", earlier.number)
                     return CachedState(state, is_from_disk=True)

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import torch
 
 from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import run_passes
+from sentinel_market.engine.steps.step import run_loaded, run_passes
 from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.job_process import RemoteStage
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import max_step_seconds
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
+from worker.pay_tracker import describe_low_pay
 
 _TRIAL_TOKENS: Final = 8
 
@@ -45,28 +49,53 @@ def require_trial_pass(model: Stage, config: TrainingConfig) -> None:
         raise ConfigError(f"its model fails a trial pass: {error}") from None
 
 
-def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> float:
-    """Return the seconds of a usual step's passes on random tokens. The upload is not timed.
+def require_paying_step(model: Stage, spec: JobSpec, policy: JobPolicy, clock: Clock, *, price: int) -> None:
+    """Time a step on random tokens. The worker holds no slot yet, so a refusal costs it nothing, and blocks nobody.
+
+    Args:
+        price: The pay for a step, in base units.
 
     Raises:
-        JobUnavailableError: This machine is too slow for the job at present.
+        JobUnavailableError: At its present speed, this machine would be dropped, or earn less than its owner accepts.
         NonFiniteError, ProcessFailedError: A pass has failed.
+    """
+    allowed_seconds = min(spec.rounds.step_seconds, max_step_seconds(spec))
+    paid_seconds = 3600 * price / policy.min_hourly_pay if policy.min_hourly_pay else math.inf
+    seconds = _time_step(model, spec, clock, max_seconds=min(allowed_seconds, paid_seconds))
+    if seconds > paid_seconds:
+        raise JobUnavailableError(describe_low_pay(hourly_price(price, seconds), policy.min_hourly_pay))
+    if seconds > allowed_seconds:
+        raise JobUnavailableError(
+            f"a step takes this machine {seconds:,.1f} s now, and the job allows {allowed_seconds:,.1f} s"
+        )
+
+
+def _time_step(model: Stage, spec: JobSpec, clock: Clock, *, max_seconds: float) -> float:
+    """Return the seconds of a usual step, without transfers.
+
+    A stranger's step can be of any size. So this times 1, 2, 4... microbatches and scales the time to the whole step,
+    until it is clear on which side of `max_seconds` the step is.
     """
     config = training_config(spec)
     length = spec.data.mean_length or spec.model.seq_len
     rows = min(config.microbatch_size, config.batch_size)
-    count = config.num_microbatches
-    batch = _make_random_batch(model, config, length=length, rows=rows, count=count)
-    weights = model.initial_weights(config.seed)
-    start = clock.now()
-    run_passes(model, weights, batch, config=config)
-    if config.has_local_steps:  # A streamed stage runs most of its backward pass in this call.
-        model.step_locally(0.0, config)
-    seconds = (clock.now() - start) * config.batch_size / (rows * count)  # A step's last microbatch may be smaller.
-    limit = max_step_seconds(spec)
-    if seconds > limit:
-        raise JobUnavailableError(f"a step takes this machine {seconds:,.1f} s now, and the job allows {limit:,.1f} s")
-    return seconds
+
+    def time_microbatches(count: int) -> float:
+        batch = _make_random_batch(model, config, length=length, rows=rows, count=count)
+        start = clock.now()
+        run_loaded(model, batch, config)
+        model.step_locally(0.0, config)  # A streamed stage runs most of its backward pass in this call.
+        return clock.now() - start
+
+    model.load_weights(model.initial_weights(config.seed))
+    time_microbatches(1)  # The first step also compiles kernels and allocates memory.
+    count = 1
+    while True:
+        elapsed = time_microbatches(count)
+        seconds = elapsed * config.batch_size / (rows * count)
+        if seconds <= max_seconds or elapsed > max_seconds or count == config.num_microbatches:
+            return seconds
+        count = min(2 * count, config.num_microbatches)
 
 
 def _make_random_batch(model: Stage, config: TrainingConfig, *, length: int, rows: int = 1, count: int = 1) -> Batch:

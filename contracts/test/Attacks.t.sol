@@ -1,15 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Court} from "../Court.sol";
-import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {Payroll} from "../Payroll.sol";
-import {Reservations} from "../Reservations.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {ICourt} from "../interfaces/ICourt.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {IVerifierRegistry} from "../interfaces/IVerifierRegistry.sol";
+import {LeaseId, Outcome, RoundRecord, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 /// @notice Attacks by parties that nobody has to trust.
@@ -17,7 +13,7 @@ contract TrustAttacksTest is Fixture {
     function test_NamingTheVerifierAsHotKeyGivesNoRight() public {
         setHotKey(RIVAL, verifier, 0);
         RoundRecord memory record = payRecord(claim(RIVAL, 0), STEPS);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vm.prank(RIVAL);
         market.closeRound(record);
     }
@@ -25,7 +21,7 @@ contract TrustAttacksTest is Fixture {
     function test_ASubmitterCannotVerifyItsOwnJob() public {
         Terms memory terms = defaultTerms();
         terms.verifier = SUBMITTER;
-        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
+        vm.expectPartialRevert(IVerifierRegistry.NotAdmitted.selector);
         offer(terms);
     }
 
@@ -33,19 +29,19 @@ contract TrustAttacksTest is Fixture {
         LeaseId memory id = claim(WORKER, 0);
         address ownKey = makeSigner(300);
         setHotKey(verifier, ownKey, 0);
-        Court.Report memory report = makeReport(verifier, id);
-        expectRefusedSlash(encodeSlash(report, new address[](0)), Court.WrongCountersignerCount.selector);
-        expectRefusedSlash(encodeSlash(report, only(verifier)), Court.DuplicateSigner.selector);
-        expectRefusedSlash(encodeSlash(report, only(ownKey)), VerifierRegistry.NotAdmitted.selector);
+        ICourt.Report memory report = makeReport(verifier, id);
+        expectRefusedSlash(encodeSlash(report, new address[](0)), ICourt.WrongCountersignerCount.selector);
+        expectRefusedSlash(encodeSlash(report, only(verifier)), ICourt.DuplicateSigner.selector);
+        expectRefusedSlash(encodeSlash(report, only(ownKey)), IVerifierRegistry.NotAdmitted.selector);
         privateKeys[judge] = privateKeys[ownKey];
-        expectRefusedSlash(encodeSlash(id), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(encodeSlash(id), IStakeVault.NotAuthorized.selector);
         assertStake(WORKER, BONDED, STAKE);
     }
 
     function test_ALargeDepositDoesNotLetTheVerifierBurnTheStake() public {
         Terms memory terms = defaultTerms();
         terms.deposit = STAKE;
-        vm.expectPartialRevert(JobTerms.TermOutOfBounds.selector);
+        vm.expectPartialRevert(IMarket.TermOutOfBounds.selector);
         offer(terms);
         terms.deposit = STAKE / 4;
         jobId = post(terms);
@@ -56,7 +52,7 @@ contract TrustAttacksTest is Fixture {
     function test_ARecordIsEitherRefusedOrItsPayIsCovered() public {
         LeaseId memory id = claim(WORKER, 0);
         bytes32 newest = getJob().newestRecord;
-        expectRefusedRecord(payRecord(id, type(uint32).max), Payroll.TooManySteps.selector);
+        expectRefusedRecord(payRecord(id, type(uint32).max), IMarket.TooManySteps.selector);
         assertEq(getJob().newestRecord, newest, "the worker sees no record");
         pay(id, STEPS);
         assertEq(withdraw(WORKER), STEPS * PRICE, "pay");
@@ -81,7 +77,7 @@ contract TrustAttacksTest is Fixture {
     function test_AVerifierReachesOnlyTheBudgetOfItsJob() public {
         jobId = post(defaultTerms());
         for (uint16 slot = 0; slot < 2; ++slot) closeRound(payRecord(claim(RIVAL, slot), STEPS));
-        expectRefusedRecord(payRecord(claim(RIVAL, 2), 1), Payroll.TooManySteps.selector);
+        expectRefusedRecord(payRecord(claim(RIVAL, 2), 1), IMarket.TooManySteps.selector);
         closeRound(lastRecord());
         settle(RIVAL, type(uint48).max, Outcome.Passed);
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
@@ -130,7 +126,7 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_LeavingAndUnbondingDoNotEscapeASlash() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
@@ -199,7 +195,7 @@ contract CombinedAttacksTest is Fixture {
         assertTrue(getJob().refunded && balanceOf(WORKER) == 0, "the pay of all leases is returned");
     }
 
-    function test_AStolenHotKeyRisksItsLimitOnceInASwarm() public {
+    function test_AStolenHotKeyRisksItsLimitOnce() public {
         setHotKey(WORKER, HOT_KEY, STAKE);
         for (uint16 slot = 0; slot < 3; ++slot) {
             vm.prank(HOT_KEY);
@@ -208,7 +204,7 @@ contract CombinedAttacksTest is Fixture {
             leaveSlot(HOT_KEY, id);
         }
         jobId = post(defaultTerms());
-        vm.expectPartialRevert(StakeVault.HotKeyLimitExceeded.selector);
+        vm.expectPartialRevert(IStakeVault.HotKeyLimitExceeded.selector);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 0, WORKER);
     }
@@ -220,7 +216,7 @@ contract CombinedAttacksTest is Fixture {
         leaveSlot(WORKER, id);
         claim(WORKER, 1);
         closeRound(dropRecord(id));
-        vm.expectRevert(abi.encodeWithSelector(StakeVault.NotEnoughFreeStake.selector, 1, 0));
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.NotEnoughFreeStake.selector, 1, 0));
         unbond(WORKER, 1);
     }
 
@@ -234,11 +230,11 @@ contract CombinedAttacksTest is Fixture {
         wait(SLASHABLE - 1);
         sendSlash(slashes[1]);
         wait(1);
-        expectRefusedSlash(slashes[2], Reservations.NoLongerSlashable.selector);
+        expectRefusedSlash(slashes[2], IMarket.NoLongerSlashable.selector);
     }
 
     function test_ADropAndASlashCostTheSameInEitherOrderAndLeaveReleasedPayAlone() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 1);
         pay(first, 5);
@@ -263,7 +259,7 @@ contract CombinedAttacksTest is Fixture {
         slash(claim(WORKER, 0));
         jobId = post(defaultTerms());
         setHotKey(WORKER, HOT_KEY, STAKE);
-        vm.expectPartialRevert(Reservations.WorkerIsBanned.selector);
+        vm.expectPartialRevert(IMarket.WorkerIsBanned.selector);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 0, WORKER);
     }
@@ -279,7 +275,7 @@ contract CombinedAttacksTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         vm.prank(HOT_KEY);
         closeRound(dropRecord(market.claimSlot(jobId, 0, WORKER)));
-        vm.expectPartialRevert(StakeVault.HotKeyLimitExceeded.selector);
+        vm.expectPartialRevert(IStakeVault.HotKeyLimitExceeded.selector);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 0, WORKER);
     }
@@ -295,7 +291,7 @@ contract CombinedAttacksTest is Fixture {
 
     function test_ACloseJustBeforeAClaimReservesNothing() public {
         closeJob();
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         claim(WORKER, 0);
     }
 }
@@ -303,7 +299,7 @@ contract CombinedAttacksTest is Fixture {
 /// @notice Attacks that work. Each has a sentence under "Edge cases" in docs/reference/contracts.md.
 contract LimitsTest is Fixture {
     function test_StallingAfterOnePaidStepCostsOnlyGas() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         for (uint256 i = 0; i < 5; ++i) {
             LeaseId memory id = claim(WORKER, 0);
             pay(id, 1);
@@ -329,10 +325,10 @@ contract LimitsTest is Fixture {
     }
 
     function test_AVerifierCanTakeTheShareOfACountersigner() public {
-        Court.Report memory report = makeReport(verifier, claim(WORKER, 0));
+        ICourt.Report memory report = makeReport(verifier, claim(WORKER, 0));
         bytes memory pending = encodeSlash(report, only(judge));
         sendSlash(encodeSlash(report, only(admit(makeSigner(300)))));
-        expectRefusedSlash(pending, Reservations.AlreadySlashed.selector);
+        expectRefusedSlash(pending, IMarket.AlreadySlashed.selector);
         assertEq(balanceOf(judge), 0, "the share of the judge that has replayed the step");
     }
 
@@ -342,7 +338,7 @@ contract LimitsTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         bytes[4] memory slashes;
         for (uint256 i = 0; i < 4; ++i) {
-            jobId = post(soloTerms());
+            jobId = post(oneReplicaTerms());
             vm.prank(HOT_KEY);
             LeaseId memory id = market.claimSlot(jobId, 0, WORKER);
             wait(MIN_HOLD);

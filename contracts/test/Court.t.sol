@@ -2,14 +2,10 @@
 pragma solidity ^0.8.28;
 
 import {Ownable} from "@openzeppelin/contracts/access/Ownable.sol";
-import {Court} from "../Court.sol";
-import {Config} from "../libraries/Config.sol";
-import {Job} from "../libraries/JobStates.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Market} from "../Market.sol";
-import {Reservations} from "../Reservations.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {ICourt} from "../interfaces/ICourt.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IVerifierRegistry} from "../interfaces/IVerifierRegistry.sol";
+import {Job, LeaseId, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract CourtTest is Fixture {
@@ -21,12 +17,12 @@ contract CourtTest is Fixture {
     }
 
     function test_ASlashTakesHalfRewardsTheSignersAndBans() public {
-        Court.Report memory report = makeReport(verifier, _accused);
+        ICourt.Report memory report = makeReport(verifier, _accused);
         bytes32 caseId = court.reportDigest(report);
         bytes memory data = encodeSlash(_accused);
         claim(WORKER, 1); // Half of two slots is one whole stake.
         vm.expectEmit();
-        emit Court.StakeSlashed(jobId, caseId, WORKER, report, only(judge), STAKE);
+        emit ICourt.StakeSlashed(jobId, caseId, WORKER, report, only(judge), STAKE);
         sendSlash(data);
         assertStake(WORKER, BONDED - STAKE, 0);
         assertEq(balanceOf(verifier), 10_001, "the reporter's share");
@@ -34,7 +30,7 @@ contract CourtTest is Fixture {
         assertEq(vault.burnt(), STAKE - 20_002, "burnt");
         assertEq(vault.escrow(), BUDGET, "escrow");
         assertTrue(getSlot(0).vacant && getSlot(1).vacant, "all its slots are vacant");
-        vm.expectPartialRevert(Reservations.WorkerIsBanned.selector);
+        vm.expectPartialRevert(IMarket.WorkerIsBanned.selector);
         claim(WORKER, 0);
     }
 
@@ -50,46 +46,45 @@ contract CourtTest is Fixture {
     function test_AnAccountIsSlashedOnceInAJob() public {
         LeaseId memory other = claim(WORKER, 1);
         slash(_accused);
-        expectRefusedSlash(encodeSlash(_accused), Reservations.AlreadySlashed.selector);
-        expectRefusedSlash(encodeSlash(other), Reservations.AlreadySlashed.selector);
+        expectRefusedSlash(encodeSlash(_accused), IMarket.AlreadySlashed.selector);
+        expectRefusedSlash(encodeSlash(other), IMarket.AlreadySlashed.selector);
     }
 
     function test_OnlyTheJobsVerifierReports() public {
         bytes memory data = encodeSlash(makeReport(judge, _accused), only(verifier));
-        expectRefusedSlash(data, Reservations.NotVerifierOfJob.selector);
+        expectRefusedSlash(data, IMarket.NotVerifierOfJob.selector);
     }
 
     function test_ARemovedVerifierNeitherReportsNorCountersigns() public {
         remove(judge);
-        expectRefusedSlash(encodeSlash(_accused), VerifierRegistry.NotAdmitted.selector);
+        expectRefusedSlash(encodeSlash(_accused), IVerifierRegistry.NotAdmitted.selector);
         judge = admit(makeSigner(300));
         remove(verifier);
-        expectRefusedSlash(encodeSlash(_accused), VerifierRegistry.NotAdmitted.selector);
+        expectRefusedSlash(encodeSlash(_accused), IVerifierRegistry.NotAdmitted.selector);
     }
 
     function test_AReportNamesTheKeyOfTheLease() public {
-        Court.Report memory report = makeReport(verifier, _accused);
+        ICourt.Report memory report = makeReport(verifier, _accused);
         report.key = RIVAL;
-        expectRefusedSlash(encodeSlash(report, only(judge)), Reservations.WrongKey.selector);
+        expectRefusedSlash(encodeSlash(report, only(judge)), IMarket.WrongKey.selector);
     }
 
     function test_SlashesEndWithTheSlashablePeriod() public {
         wait(MIN_HOLD);
         leaveSlot(WORKER, _accused);
         wait(SLASHABLE);
-        expectRefusedSlash(encodeSlash(_accused), Reservations.NoLongerSlashable.selector);
+        expectRefusedSlash(encodeSlash(_accused), IMarket.NoLongerSlashable.selector);
     }
 
     function test_TheDeploymentSetsTheNumberOfCountersigners() public {
-        Config memory config = defaultConfig();
-        config.countersignatures = 2;
-        deployAndJoin(config);
+        countersignatures = 2;
+        deployAndJoin(defaultConfig());
         jobId = post(defaultTerms());
-        Court.Report memory report = makeReport(verifier, claim(WORKER, 0));
-        expectRefusedSlash(encodeSlash(report, only(judge)), Court.WrongCountersignerCount.selector);
+        ICourt.Report memory report = makeReport(verifier, claim(WORKER, 0));
+        expectRefusedSlash(encodeSlash(report, only(judge)), ICourt.WrongCountersignerCount.selector);
         address[] memory others = new address[](2);
         others[0] = others[1] = judge;
-        expectRefusedSlash(encodeSlash(report, others), Court.DuplicateSigner.selector);
+        expectRefusedSlash(encodeSlash(report, others), ICourt.DuplicateSigner.selector);
         others[1] = admit(makeSigner(300));
         sendSlash(encodeSlash(report, others));
         assertEq(balanceOf(verifier), 3333, "the reporter's share");
@@ -101,7 +96,7 @@ contract CourtTest is Fixture {
     }
 
     function test_OnlyTheCourtSlashes() public {
-        vm.expectPartialRevert(Market.NotCourt.selector);
+        vm.expectPartialRevert(IMarket.NotCourt.selector);
         market.slashStake(jobId, _accused, WORKER, verifier);
     }
 
@@ -123,19 +118,19 @@ contract RegistryTest is Fixture {
         registry.admit(STRANGER);
         vm.expectPartialRevert(Ownable.OwnableUnauthorizedAccount.selector);
         registry.remove(verifier);
-        vm.expectPartialRevert(VerifierRegistry.OwnerIsRequired.selector);
+        vm.expectPartialRevert(IVerifierRegistry.OwnerIsRequired.selector);
         vm.prank(OWNER);
         registry.renounceOwnership();
     }
 
     function test_AdmissionAndRemovalHappenOnce() public {
-        vm.expectPartialRevert(VerifierRegistry.AlreadyAdmitted.selector);
+        vm.expectPartialRevert(IVerifierRegistry.AlreadyAdmitted.selector);
         admit(verifier);
         remove(verifier);
         assertEq(registry.listVerifiers().length, 1, "verifiers");
-        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
+        vm.expectPartialRevert(IVerifierRegistry.NotAdmitted.selector);
         remove(verifier);
-        vm.expectPartialRevert(VerifierRegistry.WasRemoved.selector);
+        vm.expectPartialRevert(IVerifierRegistry.WasRemoved.selector);
         admit(verifier);
     }
 
@@ -145,7 +140,7 @@ contract RegistryTest is Fixture {
         wait(10);
         assertTrue(!getJob().lacksVerifier, "the removal of a judge ends nothing");
         remove(verifier);
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         claim(RIVAL, 1);
         wait(10);
         market.refundJob(jobId);

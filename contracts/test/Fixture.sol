@@ -1,15 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Court} from "../Court.sol";
-import {Config} from "../libraries/Config.sol";
-import {Job} from "../libraries/JobStates.sol";
-import {Bounds, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {Outcome, Settlement, StepTotals} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {VerifierRegistry} from "../core/VerifierRegistry.sol";
+import {ICourt} from "../interfaces/ICourt.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IMarketLens} from "../interfaces/IMarketLens.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {
+    Bounds,
+    Config,
+    Job,
+    LeaseId,
+    Outcome,
+    Position,
+    RoundRecord,
+    Settlement,
+    StepTotals,
+    Terms,
+    Work
+} from "../interfaces/Types.sol";
 import {OddToken} from "./OddToken.sol";
 import {Assertions} from "./Vm.sol";
 
@@ -45,10 +54,12 @@ abstract contract Fixture is Assertions {
     address internal constant OWNER = 0x7E5F4552091A69125d5DfCb7b8C2659029395Bdf; // Its private key is 1.
 
     OddToken internal token;
-    StakeVault internal vault;
-    Market internal market;
-    Court internal court;
+    IStakeVault internal vault;
+    IMarket internal market;
+    ICourt internal court;
+    IMarketLens internal lens;
     VerifierRegistry internal registry;
+    uint8 internal countersignatures = 1;
     address internal verifier;
     address internal judge;
     mapping(address signer => uint256) internal privateKeys;
@@ -64,10 +75,12 @@ abstract contract Fixture is Assertions {
     }
 
     function deployAndJoin(Config memory config) internal {
-        court = deploy(config);
-        registry = court.registry();
-        market = court.market();
-        vault = court.vault();
+        registry = VerifierRegistry(deploy("core/VerifierRegistry.sol:VerifierRegistry", abi.encode(OWNER)));
+        vault = deployVault(token, SLASHABLE);
+        market = deployMarket(config);
+        court = deployCourt(countersignatures);
+        lens = IMarketLens(deploy("periphery/MarketLens.sol:MarketLens", abi.encode(market)));
+        vault.connect(court);
         join(SUBMITTER);
         join(WORKER);
         join(RIVAL);
@@ -75,9 +88,21 @@ abstract contract Fixture is Assertions {
         judge = admit(makeSigner(101));
     }
 
+    function deployVault(OddToken currency, uint32 unbondingPeriod) public returns (IStakeVault) {
+        return IStakeVault(deploy("core/StakeVault.sol:StakeVault", abi.encode(currency, unbondingPeriod)));
+    }
+
+    function deployMarket(Config memory config) public returns (IMarket) {
+        return IMarket(deploy("core/Market.sol:Market", abi.encode(config, vault, registry)));
+    }
+
+    function deployCourt(uint8 numCountersignatures) public returns (ICourt) {
+        return ICourt(deploy("core/Court.sol:Court", abi.encode(market, numCountersignatures)));
+    }
+
     /// @dev Uses the optimized build, and reverts as the constructor does. `new` would compile a copy for each test.
-    function deploy(Config memory config) public returns (Court deployed) {
-        bytes memory code = bytes.concat(vm.getCode("contracts/Court.sol:Court"), abi.encode(config));
+    function deploy(string memory artifact, bytes memory arguments) internal returns (address deployed) {
+        bytes memory code = bytes.concat(vm.getCode(string.concat("contracts/", artifact)), arguments);
         // solhint-disable-next-line no-inline-assembly
         assembly ("memory-safe") {
             deployed := create(0, add(code, 32), mload(code))
@@ -88,18 +113,14 @@ abstract contract Fixture is Assertions {
         }
     }
 
-    function defaultConfig() internal view returns (Config memory config) {
-        config.token = token;
+    function defaultConfig() internal pure returns (Config memory config) {
         config.coordinator = COORDINATOR;
         config.coordinatorFeeBps = 250;
-        config.owner = OWNER;
         config.minStake = MIN_STAKE;
         config.minDeposit = MIN_DEPOSIT;
-        config.countersignatures = 1;
         config.acceptancePeriod = ACCEPTANCE;
         config.minHoldPeriod = MIN_HOLD;
         config.gracePeriod = GRACE;
-        config.slashablePeriod = SLASHABLE;
         config.bounds = Bounds({
             maxStages: 4,
             maxSlots: 8,
@@ -125,7 +146,7 @@ abstract contract Fixture is Assertions {
     }
 
     /// @dev One replica of 2 stages. Its budget is the same.
-    function soloTerms() internal view returns (Terms memory terms) {
+    function oneReplicaTerms() internal view returns (Terms memory terms) {
         terms = defaultTerms();
         terms.replicas = 1;
     }
@@ -270,7 +291,7 @@ abstract contract Fixture is Assertions {
     }
 
     function passHeldPay() internal {
-        Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+        Position[] memory positions = lens.listJobPositions(jobId, 0, type(uint256).max);
         for (uint256 i = 0; i < positions.length; ++i) {
             settle(positions[i].worker, positions[i].steps.held, Outcome.Passed);
         }
@@ -292,9 +313,9 @@ abstract contract Fixture is Assertions {
         market.resolvePay(jobId, worker, true, release);
     }
 
-    function makeReport(address reporter, LeaseId memory id) internal view returns (Court.Report memory) {
+    function makeReport(address reporter, LeaseId memory id) internal view returns (ICourt.Report memory) {
         address key = market.getLease(jobId, id).key;
-        return Court.Report(jobId, id, key, reporter, keccak256("false update"), keccak256("evidence"));
+        return ICourt.Report(jobId, id, key, reporter, keccak256("false update"), keccak256("evidence"));
     }
 
     function only(address account) internal pure returns (address[] memory accounts) {
@@ -307,7 +328,7 @@ abstract contract Fixture is Assertions {
         settlements[0] = settlement;
     }
 
-    function encodeSlash(Court.Report memory report, address[] memory others) internal view returns (bytes memory) {
+    function encodeSlash(ICourt.Report memory report, address[] memory others) internal view returns (bytes memory) {
         bytes32 digest = court.reportDigest(report);
         return abi.encodeCall(court.slash, (report, sign(report.reporter, digest), others, signByAll(others, digest)));
     }
@@ -339,20 +360,20 @@ abstract contract Fixture is Assertions {
         vm.warp(block.timestamp + duration);
     }
 
-    function getJob() internal view returns (Job memory job) {
-        (job, , ) = market.getJob(jobId);
+    function getJob() internal view returns (Job memory) {
+        return market.getJob(jobId);
     }
 
-    function getSlot(uint16 slot) internal view returns (Market.Slot memory) {
-        (, , Market.Slot[] memory slots) = market.getJob(jobId);
+    function getSlot(uint16 slot) internal view returns (IMarketLens.Slot memory) {
+        (, , IMarketLens.Slot[] memory slots) = lens.getJob(jobId);
         return slots[slot];
     }
 
-    function getPosition(address worker) internal view returns (Market.Position memory) {
+    function getPosition(address worker) internal view returns (Position memory) {
         return market.getPosition(jobId, worker);
     }
 
-    function getAccount(address account) internal view returns (StakeVault.Account memory stored) {
+    function getAccount(address account) internal view returns (IStakeVault.Account memory stored) {
         (stored, ) = vault.getAccount(account);
     }
 
@@ -361,7 +382,7 @@ abstract contract Fixture is Assertions {
     }
 
     function assertStake(address account, uint256 stake, uint256 reserved) internal view {
-        (StakeVault.Account memory stored, uint128 reservedStake) = vault.getAccount(account);
+        (IStakeVault.Account memory stored, uint128 reservedStake) = vault.getAccount(account);
         assertEq(stored.stake, stake, "stake");
         assertEq(reservedStake, reserved, "reserved stake");
     }

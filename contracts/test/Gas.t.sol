@@ -1,10 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Config} from "../libraries/Config.sol";
-import {Bounds, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {Outcome, Settlement} from "../libraries/Settlements.sol";
+import {Bounds, Config, LeaseId, Outcome, RoundRecord, Settlement, Terms, Work} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 import {Vm} from "./Vm.sol";
 
@@ -66,12 +63,25 @@ abstract contract Gas is Fixture {
 }
 
 contract GasOfJobsTest is Gas {
-    /// @dev The tests' chain has no limits on code size. These are the limits of EIP-170 and EIP-3860.
+    uint256 private constant SPARE_BYTES = 3000;
+
+    /// @dev The tests' chain has no limits on code size. Those of EIP-170 and EIP-3860 must leave room for changes.
     function test_TheCodeFitsOnARealChain() public view {
-        assertTrue(address(market).code.length <= 24_576, "the market's code");
-        assertTrue(vm.getDeployedCode("contracts/Pools.sol:Pools").length <= 24_576, "the code of the pools");
-        uint256 arguments = abi.encode(defaultConfig()).length;
-        assertTrue(vm.getCode("contracts/Court.sol:Court").length + arguments <= 49_152, "the code of the deployment");
+        string[9] memory artifacts = [
+            "contracts/core/Court.sol:Court",
+            "contracts/core/Market.sol:Market",
+            "contracts/core/StakeVault.sol:StakeVault",
+            "contracts/core/VerifierRegistry.sol:VerifierRegistry",
+            "contracts/core/libraries/Payroll.sol:Payroll",
+            "contracts/core/libraries/Reservations.sol:Reservations",
+            "contracts/periphery/MarketLens.sol:MarketLens",
+            "contracts/periphery/Pool.sol:Pool",
+            "contracts/periphery/PoolFactory.sol:PoolFactory"
+        ];
+        for (uint256 i = 0; i < artifacts.length; ++i) {
+            assertTrue(vm.getDeployedCode(artifacts[i]).length + SPARE_BYTES <= 24_576, artifacts[i]);
+            assertTrue(vm.getCode(artifacts[i]).length + SPARE_BYTES <= 49_152, artifacts[i]);
+        }
     }
 
     function test_PostJob() public {
@@ -259,7 +269,21 @@ contract GasOfTheWidestJobTest is GasOfAWideJob {
     }
 
     function test_TheJobIsReadInOneCall() public view {
-        market.getJob{gas: MOST_GAS}(jobId);
+        lens.getJob{gas: MOST_GAS}(jobId);
+        lens.getChanges{gas: MOST_GAS}(jobId, new uint16[](128), 0);
+    }
+}
+
+/// @notice A large run: 8 pipelines of 22 stages.
+contract GasOfALargeRunTest is GasOfAWideJob {
+    function setUp() public override {
+        super.setUp();
+        RoundRecord memory record = prepareRecords(22, 8, 0);
+        prepared = abi.encodeCall(market.closeRound, (record));
+    }
+
+    function test_ARecordOf176Workers() public {
+        measureAsVerifier(prepared, "record of 176 workers");
     }
 }
 

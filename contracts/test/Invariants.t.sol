@@ -1,12 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Job, Lease} from "../libraries/JobStates.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome, Settlement, StepTotals} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {IMarketLens} from "../interfaces/IMarketLens.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Job, Lease, Outcome, Position, RoundRecord, Settlement, StepTotals, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 import {Assertions} from "./Vm.sol";
 
@@ -93,7 +90,7 @@ contract Handler is Fixture {
         bytes32[] memory jobIds = market.listJobs(0, type(uint256).max);
         for (uint256 i = 0; i < jobIds.length; ++i) {
             jobId = jobIds[i];
-            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            Position[] memory positions = lens.listJobPositions(jobId, 0, type(uint256).max);
             for (uint256 j = 0; j < positions.length; ++j) {
                 if (positions[j].steps.held != 0) _resolve(positions[j].worker, false);
                 if (positions[j].steps.frozen != 0) _resolve(positions[j].worker, true);
@@ -119,7 +116,7 @@ contract Handler is Fixture {
         uint256 balances = 0;
         uint256 allReserved = 0;
         for (uint256 i = 0; i < _accounts.length; ++i) {
-            (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(_accounts[i]);
+            (IStakeVault.Account memory account, uint128 reserved) = vault.getAccount(_accounts[i]);
             stakes += account.stake + account.unbonding;
             balances += account.balance;
             allReserved += reserved;
@@ -179,9 +176,9 @@ contract Handler is Fixture {
         market.claimSlot(jobId, slot, worker);
         if (!books.joined) _members[jobId].push(worker);
         books.joined = true;
-        (, , Market.Slot[] memory slots) = market.getJob(jobId);
+        (, , IMarketLens.Slot[] memory slots) = lens.getJob(jobId);
         if (_countHeld(slots, worker) > books.slots) ++books.slots;
-        (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(worker);
+        (IStakeVault.Account memory account, uint128 reserved) = vault.getAccount(worker);
         if (reserved > account.stake) ++reached["claim without stake"];
         _leases.push(getSlot(slot).newest);
         if (getSlot(slot).newest.id.lease > 1) ++reached["slot claimed again"];
@@ -197,7 +194,7 @@ contract Handler is Fixture {
 
     function _record() private {
         Lease memory lease = _drawLease();
-        (Job memory job, Terms memory terms, ) = market.getJob(jobId);
+        (Job memory job, Terms memory terms, ) = lens.getJob(jobId);
         uint256 stage = lease.id.slot % terms.stages;
         uint32 steps = _draw(6) == 0 ? job.stepsLeft[stage] : uint32(_draw(12));
         RoundRecord memory record = payRecord(lease.id, steps);
@@ -231,7 +228,7 @@ contract Handler is Fixture {
     function _closeAndBook(RoundRecord memory record) private {
         uint256 balancesBefore = _sumBalances();
         uint256 feesBefore = balanceOf(COORDINATOR);
-        (, Terms memory terms, ) = market.getJob(jobId);
+        (, Terms memory terms, ) = lens.getJob(jobId);
         vm.prank(terms.verifier);
         market.closeRound(record);
         _bookPay(balancesBefore, feesBefore);
@@ -255,7 +252,7 @@ contract Handler is Fixture {
     }
 
     function _sendSettlements(Settlement[] memory settlements, bool isRepeated) private {
-        (, Terms memory terms, ) = market.getJob(jobId);
+        (, Terms memory terms, ) = lens.getJob(jobId);
         address sender = _draw(8) == 0 ? judge : terms.verifier;
         // All earlier verifiers were removed.
         bool hasRight = sender == terms.verifier && sender == verifier;
@@ -339,8 +336,8 @@ contract Handler is Fixture {
     function _slash() private {
         Lease memory lease = _drawLease();
         if (_draw(3) == 0) _endJob();
-        (, Terms memory terms, ) = market.getJob(jobId);
-        (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(lease.worker);
+        (, Terms memory terms, ) = lens.getJob(jobId);
+        (IStakeVault.Account memory account, uint128 reserved) = vault.getAccount(lease.worker);
         if (account.stake > reserved && _draw(4) != 0) _unbond(lease.worker, account.stake - reserved);
         _noteIfLate(lease.worker);
         uint256 due = (terms.stake * _memberBooks[jobId][lease.worker].slots) / 2;
@@ -391,7 +388,7 @@ contract Handler is Fixture {
             vault.deposit(amount);
             _stakeIn += amount;
         } else if (choice == 2) {
-            (StakeVault.Account memory before, uint128 reserved) = vault.getAccount(account);
+            (IStakeVault.Account memory before, uint128 reserved) = vault.getAccount(account);
             _unbond(account, before.stake - reserved);
         } else {
             _withdraw(account);
@@ -399,13 +396,13 @@ contract Handler is Fixture {
     }
 
     function _unbond(address account, uint128 amount) private {
-        StakeVault.Account memory before = getAccount(account);
+        IStakeVault.Account memory before = getAccount(account);
         unbond(account, amount);
         if (_time >= before.unbondingEndsAt) _stakeOut += before.unbonding;
     }
 
     function _withdraw(address account) private {
-        StakeVault.Account memory before = getAccount(account);
+        IStakeVault.Account memory before = getAccount(account);
         withdraw(account);
         if (_time >= before.unbondingEndsAt) _stakeOut += before.unbonding;
     }
@@ -442,7 +439,7 @@ contract Handler is Fixture {
     }
 
     function _checkJob(bytes32 id) private view returns (uint256 unspent) {
-        (Job memory job, Terms memory terms, ) = market.getJob(id);
+        (Job memory job, Terms memory terms, ) = lens.getJob(id);
         JobBooks memory books = _books[id];
         unspent = job.budget - books.paid - books.fees - books.refund;
         if (job.refunded) assertEq(unspent, 0, "budget = paid + fees + refund");
@@ -458,11 +455,11 @@ contract Handler is Fixture {
 
     function _checkMembers(bytes32 id) private view returns (uint256 reserved) {
         if (_members[id].length == 0) return 0;
-        (, , Market.Slot[] memory slots) = market.getJob(id);
-        Market.Position[] memory positions = market.listJobPositions(id, 0, type(uint256).max);
+        (, , IMarketLens.Slot[] memory slots) = lens.getJob(id);
+        Position[] memory positions = lens.listJobPositions(id, 0, type(uint256).max);
         assertEq(positions.length, _members[id].length, "a job's accounts");
         for (uint256 i = 0; i < positions.length; ++i) {
-            Market.Position memory position = positions[i];
+            Position memory position = positions[i];
             assertEq(position.worker, _members[id][i], "a job's account");
             MemberBooks memory books = _memberBooks[id][position.worker];
             assertEq(_sumSteps(position.steps), books.recorded, "an account's steps");
@@ -479,7 +476,7 @@ contract Handler is Fixture {
         }
     }
 
-    function _countHeld(Market.Slot[] memory slots, address worker) private pure returns (uint256 count) {
+    function _countHeld(IMarketLens.Slot[] memory slots, address worker) private pure returns (uint256 count) {
         for (uint256 i = 0; i < slots.length; ++i) {
             if (!slots[i].vacant && slots[i].newest.worker == worker) ++count;
         }

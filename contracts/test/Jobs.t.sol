@@ -1,31 +1,49 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Court} from "../Court.sol";
-import {Config} from "../libraries/Config.sol";
-import {Job} from "../libraries/JobStates.sol";
-import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Market} from "../Market.sol";
-import {Payroll} from "../Payroll.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {ICourt} from "../interfaces/ICourt.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IMarketLens} from "../interfaces/IMarketLens.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {BadConfig, Config, Job, LeaseId, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 import {OddToken} from "./OddToken.sol";
 
 contract DeploymentTest is Fixture {
-    function test_OneTransactionConnectsAllContracts() public view {
+    function test_TheContractsAreConnected() public view {
         assertEq(vault.market(), address(market), "the vault's market");
         assertEq(vault.court(), address(court), "the vault's court");
-        assertEq(market.court(), address(court), "the market's court");
+        assertEq(market.slashablePeriod(), SLASHABLE, "the vault's unbonding period");
         assertEq(address(market.registry()), address(registry), "the market's registry");
         assertEq(registry.owner(), OWNER, "owner");
     }
 
+    function test_OnlyItsDeployerConnectsAVaultAndOnlyOnce() public {
+        vault = deployVault(token, SLASHABLE);
+        _expectBadConfig("court");
+        vault.connect(court);
+        market = deployMarket(defaultConfig());
+        court = deployCourt(1);
+        vm.expectPartialRevert(IStakeVault.NotMarketOrCourt.selector);
+        offer(defaultTerms());
+
+        vm.expectPartialRevert(IStakeVault.NotDeployer.selector);
+        vm.prank(OWNER);
+        vault.connect(court);
+        vault.connect(court);
+        ICourt other = deployCourt(1);
+        vm.expectPartialRevert(IStakeVault.AlreadyConnected.selector);
+        vault.connect(other);
+    }
+
     function test_BadConstantsAreRefused() public {
+        _expectBadConfig("token");
+        this.deployVault(OddToken(STRANGER), SLASHABLE);
+        _expectBadConfig("slashablePeriod");
+        this.deployVault(token, 0);
+        _expectBadConfig("countersignatures");
+        this.deployCourt(0);
         Config memory config = defaultConfig();
-        config.token = OddToken(STRANGER);
-        _expectRefused(config, "token");
-        config = defaultConfig();
         config.coordinator = address(0);
         _expectRefused(config, "coordinator");
         config = defaultConfig();
@@ -34,9 +52,6 @@ contract DeploymentTest is Fixture {
         config = defaultConfig();
         config.gracePeriod = 0;
         _expectRefused(config, "gracePeriod");
-        config = defaultConfig();
-        config.slashablePeriod = 0;
-        _expectRefused(config, "slashablePeriod");
         config = defaultConfig();
         config.bounds.maxStake = MIN_STAKE - 1;
         _expectRefused(config, "maxStake");
@@ -49,20 +64,21 @@ contract DeploymentTest is Fixture {
         config = defaultConfig();
         config.minDeposit = MIN_STAKE + 1;
         _expectRefused(config, "minDeposit");
-        config = defaultConfig();
-        config.countersignatures = 0;
-        _expectRefused(config, "countersignatures");
     }
 
     function _expectRefused(Config memory config, string memory field) private {
-        vm.expectRevert(abi.encodeWithSelector(Court.BadConfig.selector, field));
-        this.deploy(config);
+        _expectBadConfig(field);
+        this.deployMarket(config);
+    }
+
+    function _expectBadConfig(string memory field) private {
+        vm.expectRevert(abi.encodeWithSelector(BadConfig.selector, field));
     }
 }
 
 contract PostingTest is Fixture {
     function test_PostingFixesTheTermsAndCollectsTheBudget() public {
-        (Job memory job, Terms memory terms, Market.Slot[] memory slots) = market.getJob(jobId);
+        (Job memory job, Terms memory terms, IMarketLens.Slot[] memory slots) = lens.getJob(jobId);
         assertEq(keccak256(abi.encode(terms)), keccak256(abi.encode(defaultTerms())), "terms");
         assertEq(job.submitter, SUBMITTER, "submitter");
         assertEq(job.budget, BUDGET, "budget");
@@ -72,7 +88,7 @@ contract PostingTest is Fixture {
 
         bytes32 nextId = market.jobIdOf(terms, SUBMITTER, "salt");
         vm.expectEmit();
-        emit Market.JobPosted(nextId, SUBMITTER, 2, BUDGET);
+        emit IMarket.JobPosted(nextId, SUBMITTER, 2, BUDGET);
         vm.prank(SUBMITTER);
         market.postJob(terms, "salt");
         assertEq(market.jobByNumber(2), nextId, "short number");
@@ -82,12 +98,12 @@ contract PostingTest is Fixture {
     function test_AJobCannotBePostedTwice() public {
         vm.startPrank(SUBMITTER);
         market.postJob(defaultTerms(), "salt");
-        vm.expectPartialRevert(Market.JobExists.selector);
+        vm.expectPartialRevert(IMarket.JobExists.selector);
         market.postJob(defaultTerms(), "salt");
     }
 
     function test_AnUnknownJobIsRefused() public {
-        vm.expectPartialRevert(Market.UnknownJob.selector);
+        vm.expectPartialRevert(IMarket.UnknownJob.selector);
         market.refundJob("unknown");
     }
 
@@ -147,7 +163,7 @@ contract PostingTest is Fixture {
     }
 
     function _expectRefused(Terms memory terms, string memory term, uint256 value, uint256[2] memory range) private {
-        vm.expectRevert(abi.encodeWithSelector(JobTerms.TermOutOfBounds.selector, term, value, range[0], range[1]));
+        vm.expectRevert(abi.encodeWithSelector(IMarket.TermOutOfBounds.selector, term, value, range[0], range[1]));
         offer(terms);
     }
 }
@@ -179,16 +195,16 @@ contract AcceptanceTest is Fixture {
     }
 
     function test_NoSlotIsClaimedBeforeTheAcceptance() public {
-        vm.expectPartialRevert(Market.JobNotAccepted.selector);
+        vm.expectPartialRevert(IMarket.JobNotAccepted.selector);
         claim(WORKER, 0);
     }
 
     function test_AJobThatNobodyAcceptsIsRefundedInFull() public {
         wait(ACCEPTANCE - 1);
-        vm.expectPartialRevert(Market.JobHasNotEnded.selector);
+        vm.expectPartialRevert(IMarket.JobHasNotEnded.selector);
         market.refundJob(jobId);
         wait(1);
-        expectRefusedRecord(emptyRecord(), Market.JobHasEnded.selector);
+        expectRefusedRecord(emptyRecord(), IMarket.JobHasEnded.selector);
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET + FEES, "refund");
     }
@@ -198,12 +214,12 @@ contract AcceptanceTest is Fixture {
         terms.deadline = START + 10;
         jobId = offer(terms);
         wait(10);
-        expectRefusedRecord(emptyRecord(), Market.JobHasEnded.selector);
+        expectRefusedRecord(emptyRecord(), IMarket.JobHasEnded.selector);
     }
 
     function test_ACloseJustBeforeTheAcceptanceRefundsAllAndPaysNothing() public {
         closeJob();
-        expectRefusedRecord(emptyRecord(), Market.JobHasEnded.selector);
+        expectRefusedRecord(emptyRecord(), IMarket.JobHasEnded.selector);
         assertEq(balanceOf(SUBMITTER), BUDGET + FEES, "refund");
     }
 
@@ -235,10 +251,10 @@ contract IdleJobsTest is Fixture {
     function test_AJobThatNobodyClaimsForADayIsRefunded() public {
         wait(1 days - 1);
         closeRound(emptyRecord());
-        vm.expectPartialRevert(Market.JobHasNotEnded.selector);
+        vm.expectPartialRevert(IMarket.JobHasNotEnded.selector);
         market.refundJob(jobId);
         wait(1);
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         claim(WORKER, 0);
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
@@ -275,28 +291,28 @@ contract IdleJobsTest is Fixture {
 contract ClosingTest is Fixture {
     function test_AnUnclaimedJobIsRefundedWhenItIsClosed() public {
         vm.expectEmit();
-        emit Market.JobClosed(jobId, START);
+        emit IMarket.JobClosed(jobId, START);
         vm.expectEmit();
-        emit Payroll.JobRefunded(jobId, BUDGET, true);
+        emit IMarket.JobRefunded(jobId, BUDGET, true);
         closeJob();
         assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
         assertEq(market.listJobs(0, 100).length, 0, "listed jobs");
-        vm.expectPartialRevert(Market.AlreadyRefunded.selector);
+        vm.expectPartialRevert(IMarket.AlreadyRefunded.selector);
         market.refundJob(jobId);
     }
 
     function test_AnybodyRefundsAnUnclaimedJobAtItsDeadline() public {
         wait(DURATION - 1);
-        vm.expectPartialRevert(Market.JobHasNotEnded.selector);
+        vm.expectPartialRevert(IMarket.JobHasNotEnded.selector);
         market.refundJob(jobId);
         wait(1);
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
-        expectRefusedRecord(emptyRecord(), Market.JobHasEnded.selector);
+        expectRefusedRecord(emptyRecord(), IMarket.JobHasEnded.selector);
     }
 
     function test_OnlyTheSubmitterOrItsHotKeyCloses() public {
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vm.prank(HOT_KEY);
         market.closeJob(jobId);
         setHotKey(SUBMITTER, HOT_KEY, 0);
@@ -319,8 +335,8 @@ contract ClosingTest is Fixture {
     function test_TheLastRecordEndsTheJobAtOnce() public {
         LeaseId memory id = claim(WORKER, 0);
         closeRound(lastRecord());
-        expectRefusedRecord(payRecord(id, 1), Market.JobHasEnded.selector);
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        expectRefusedRecord(payRecord(id, 1), IMarket.JobHasEnded.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         closeJob();
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
@@ -337,16 +353,16 @@ contract ClosingTest is Fixture {
     }
 
     function _checkGracePeriod(LeaseId memory id) private {
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         claim(RIVAL, 1);
         wait(GRACE - 1);
-        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        vm.expectPartialRevert(IMarket.JobIsClosed.selector);
         closeJob();
-        vm.expectPartialRevert(Market.JobHasNotEnded.selector);
+        vm.expectPartialRevert(IMarket.JobHasNotEnded.selector);
         market.refundJob(jobId);
         closeRound(payRecord(id, 10));
         wait(1);
-        expectRefusedRecord(payRecord(id, 10), Market.JobHasEnded.selector);
+        expectRefusedRecord(payRecord(id, 10), IMarket.JobHasEnded.selector);
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), BUDGET - 30_505 - 762, "the budget without pay and fee");
         passHeldPay();

@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {ERC20} from "@openzeppelin/contracts/token/ERC20/ERC20.sol";
 import {IERC20} from "@openzeppelin/contracts/token/ERC20/IERC20.sol";
-import {TestToken} from "../TestToken.sol";
+import {TestToken} from "../mocks/TestToken.sol";
 
 /// @notice A token that can be switched to the bad habits that real ones have.
 contract OddToken is TestToken {

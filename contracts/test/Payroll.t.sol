@@ -1,12 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Outcome, PayrollTotals, Settlement, StepTotals} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {Payroll} from "../Payroll.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {IVerifierRegistry} from "../interfaces/IVerifierRegistry.sol";
+import {LeaseId, Outcome, PayrollTotals, PayState, Position, Settlement, StepTotals} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 /// @notice Each test starts with the held pay for ten steps of one stage.
@@ -35,9 +33,9 @@ contract SettlementsTest is HeldPay {
     function test_APassReleasesThePay() public {
         wait(5);
         vm.expectEmit();
-        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
+        emit IMarket.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
         vm.expectEmit();
-        emit Payroll.PayMoved(jobId, WORKER, Payroll.PayState.Held, Payroll.PayState.Released, 10, PAY);
+        emit IMarket.PayMoved(jobId, WORKER, PayState.Held, PayState.Released, 10, PAY);
         settle(WORKER, 10, Outcome.Passed);
         assertSteps(WORKER, StepTotals(0, 10, 0, 0, 0));
         assertEq(balanceOf(WORKER), PAY, "worker");
@@ -75,20 +73,20 @@ contract SettlementsTest is HeldPay {
     function test_OnlyTheJobsVerifierOrItsPresentHotKeySettles() public {
         setHotKey(judge, STRANGER, 0);
         address[6] memory others = [judge, STRANGER, OWNER, SUBMITTER, WORKER, HOT_KEY];
-        for (uint256 i = 0; i < others.length; ++i) _expectRefusedSender(others[i], StakeVault.NotAuthorized.selector);
+        for (uint256 i = 0; i < others.length; ++i) _expectRefusedSender(others[i], IStakeVault.NotAuthorized.selector);
         setHotKey(verifier, HOT_KEY, 0);
         vm.prank(HOT_KEY);
         market.settle(jobId, only(makeSettlement(WORKER, 4, Outcome.Passed)));
         assertEq(balanceOf(verifier), 2 * VERIFIER_PRICE, "the account earns, and not its key");
         setHotKey(verifier, address(0), 0);
-        _expectRefusedSender(HOT_KEY, StakeVault.NotAuthorized.selector);
+        _expectRefusedSender(HOT_KEY, IStakeVault.NotAuthorized.selector);
     }
 
     function test_ARemovedVerifierSettlesNothing() public {
         setHotKey(verifier, HOT_KEY, 0);
         remove(verifier);
-        _expectRefusedSender(verifier, VerifierRegistry.NotAdmitted.selector);
-        _expectRefusedSender(HOT_KEY, VerifierRegistry.NotAdmitted.selector);
+        _expectRefusedSender(verifier, IVerifierRegistry.NotAdmitted.selector);
+        _expectRefusedSender(HOT_KEY, IVerifierRegistry.NotAdmitted.selector);
     }
 
     function test_ANumberAppliesOnceInAJob() public {
@@ -136,7 +134,7 @@ contract SettlementsTest is HeldPay {
     function test_ASettlementMovesAtMostTheAccountsHeldSteps() public {
         closeRound(payRecord(claim(RIVAL, 1), 50));
         vm.expectEmit();
-        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
+        emit IMarket.PaySettled(jobId, WORKER, 1, Outcome.Passed, PAY);
         settle(WORKER, 11, Outcome.Passed);
         assertEq(balanceOf(WORKER), PAY, "worker");
         assertEq(balanceOf(verifier), VERIFIER_PAY, "verifier");
@@ -146,7 +144,7 @@ contract SettlementsTest is HeldPay {
     function test_ASettlementWithoutStepsUsesItsNumberAndRestartsNoTime() public {
         wait(5);
         vm.expectEmit();
-        emit Payroll.PaySettled(jobId, WORKER, 1, Outcome.Passed, 0);
+        emit IMarket.PaySettled(jobId, WORKER, 1, Outcome.Passed, 0);
         settle(WORKER, 0, Outcome.Passed);
         settle(RIVAL, 10, Outcome.Passed);
         assertTrue(market.hasSettlement(jobId, 1) && market.hasSettlement(jobId, 2), "used");
@@ -175,7 +173,7 @@ contract SettlementsTest is HeldPay {
     }
 
     function _expectAlreadySettled(Settlement[] memory settlements, uint32 number) private {
-        vm.expectRevert(abi.encodeWithSelector(Payroll.AlreadySettled.selector, number));
+        vm.expectRevert(abi.encodeWithSelector(IMarket.AlreadySettled.selector, number));
         settle(settlements);
     }
 }
@@ -244,15 +242,15 @@ contract CountsTest is HeldPay {
         claim(SUBMITTER, 2);
         claim(RIVAL, 1);
         claim(WORKER, 3);
-        Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+        Position[] memory positions = lens.listJobPositions(jobId, 0, type(uint256).max);
         address[3] memory workers = [WORKER, RIVAL, SUBMITTER];
         assertEq(positions.length, 3, "accounts");
         for (uint256 i = 0; i < 3; ++i) {
             assertEq(keccak256(abi.encode(positions[i])), keccak256(abi.encode(getPosition(workers[i]))), "position");
         }
-        positions = market.listJobPositions(jobId, 1, 2);
+        positions = lens.listJobPositions(jobId, 1, 2);
         assertTrue(positions.length == 1 && positions[0].worker == RIVAL, "the second page");
-        assertEq(market.listJobPositions(jobId, 5, 9).length, 0, "a page past the end");
+        assertEq(lens.listJobPositions(jobId, 5, 9).length, 0, "a page past the end");
     }
 
     function _assertDoubts(uint256 falseUpdates, uint256 firstSuspectRound) private view {
@@ -302,7 +300,7 @@ contract ReturnsTest is HeldPay {
         settle(WORKER, 10, Outcome.Passed);
         assertEq(vault.escrow(), 0, "escrow");
         vm.expectEmit();
-        emit Payroll.JobRefunded(jobId, 0, true);
+        emit IMarket.JobRefunded(jobId, 0, true);
         market.refundJob(jobId);
         assertEq(market.listJobs(0, 9).length, 0, "no longer listed");
     }
@@ -317,20 +315,20 @@ contract ReturnsTest is HeldPay {
     function test_OnlyTheOwnerResolvesAndOnlyAfterTheSlashablePeriod() public {
         remove(verifier);
         wait(SLASHABLE - 1);
-        vm.expectPartialRevert(Payroll.TooEarlyToResolve.selector);
+        vm.expectPartialRevert(IMarket.TooEarlyToResolve.selector);
         resolveHeld(WORKER, true);
         wait(1);
-        vm.expectPartialRevert(Payroll.NotOwner.selector);
+        vm.expectPartialRevert(IMarket.NotOwner.selector);
         market.resolvePay(jobId, WORKER, false, true);
         vm.expectEmit();
-        emit Payroll.PayResolved(jobId, WORKER, true, PAY);
+        emit IMarket.PayResolved(jobId, WORKER, true, PAY);
         resolveHeld(WORKER, true);
         assertEq(balanceOf(WORKER), PAY, "pay");
         assertEq(balanceOf(COORDINATOR), PAY / 40, "coordinator");
         assertEq(balanceOf(verifier), 0, "the verifier earns nothing");
         assertEq(getJob().payroll.settledAt, START + SLASHABLE, "settled at");
         assertStake(WORKER, BONDED, 0);
-        vm.expectPartialRevert(Payroll.NothingToResolve.selector);
+        vm.expectPartialRevert(IMarket.NothingToResolve.selector);
         resolveHeld(WORKER, true);
     }
 

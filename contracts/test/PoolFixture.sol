@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Config} from "../libraries/Config.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Pools} from "../Pools.sol";
+import {IPool} from "../interfaces/IPool.sol";
+import {IPoolFactory} from "../interfaces/IPoolFactory.sol";
+import {Config, LeaseId, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 import {OddToken} from "./OddToken.sol";
 
@@ -34,8 +33,8 @@ abstract contract PoolFixture is Fixture {
     address internal constant SECOND = address(0x7002);
     address internal constant THIRD = address(0x7003);
 
-    Pools internal pools;
-    uint64 internal number;
+    IPoolFactory internal factory;
+    IPool internal pool;
 
     function setUp() public virtual override {
         vm.warp(START);
@@ -45,35 +44,44 @@ abstract contract PoolFixture is Fixture {
         config.bounds.maxSteps = 100_000;
         deployAndJoin(config);
         privateKeys[OWNER] = 1;
-        pools = _deployPools();
+        factory = IPoolFactory(deploy("periphery/PoolFactory.sol:PoolFactory", abi.encode(market)));
         addBacker(FIRST);
         addBacker(SECOND);
         addBacker(THIRD);
-        number = open(poolTerms());
+        pool = open(poolTerms());
     }
 
     function addBacker(address backer) internal {
         token.faucet(backer, WALLET);
-        vm.prank(backer);
-        token.approve(address(pools), type(uint256).max);
     }
 
     function poolTerms() internal view returns (Terms memory terms) {
-        terms = soloTerms();
+        terms = oneReplicaTerms();
         terms.deadline = JOB_DURATION;
         terms.startFee = START_FEE;
         terms.storageFee = STORAGE_FEE;
     }
 
-    function open(Terms memory terms) internal returns (uint64) {
+    function open(Terms memory terms) internal returns (IPool) {
         uint128 minPledge = MIN_PLEDGE + market.budgetOf(terms) / 1_000_000 * 100;
         vm.prank(ORGANIZER);
-        return pools.open(terms, clock() + FUNDING, minPledge, "job file", "proposal");
+        return factory.poolByNumber(factory.open(terms, clock() + FUNDING, minPledge, "job file", "proposal"));
+    }
+
+    function approve(address backer) internal {
+        vm.prank(backer);
+        token.approve(address(pool), type(uint256).max);
     }
 
     function pledge(address backer, uint128 amount) internal returns (uint128) {
+        approve(backer);
+        return pledgeApproved(backer, amount);
+    }
+
+    /// @dev This is a single call, as the expectation of a revert or an event needs.
+    function pledgeApproved(address backer, uint128 amount) internal returns (uint128) {
         vm.prank(backer);
-        return pools.pledge(number, amount);
+        return pool.pledge(amount);
     }
 
     function fill() internal {
@@ -84,7 +92,7 @@ abstract contract PoolFixture is Fixture {
 
     function postPoolJob() internal {
         vm.prank(ORGANIZER);
-        jobId = pools.postJob(number);
+        jobId = pool.postJob();
     }
 
     /// @dev Fills the pool, posts its job, and lets the verifier accept it.
@@ -103,22 +111,22 @@ abstract contract PoolFixture is Fixture {
 
     function postSuccessor(Terms memory terms, bytes memory signature) internal {
         vm.prank(ORGANIZER);
-        jobId = pools.postSuccessor(number, terms, signature);
+        jobId = pool.postSuccessor(terms, signature);
     }
 
     /// @dev Returns the first job's terms with the present verifier, and all steps that the pool can pay for.
     function successorTerms() internal returns (Terms memory terms) {
-        (, terms, ) = pools.getPool(number);
+        (, terms, ) = pool.getPool();
         terms.jobFile = keccak256("successor");
         terms.verifier = verifier;
-        (, terms.steps) = pools.quoteSuccessor(number);
+        (, terms.steps) = pool.quoteSuccessor();
     }
 
     function approvalDigest(bytes32 predecessor, Terms memory terms) internal view returns (bytes32) {
         bytes32 kind = keccak256("EIP712Domain(string name,string version,uint256 chainId,address verifyingContract)");
-        bytes32 domain = keccak256(abi.encode(kind, keccak256("Sentinel Pools"), keccak256("1"), block.chainid, pools));
-        kind = keccak256("Approval(uint64 pool,bytes32 predecessor,address verifier,uint96 stake,uint96 deposit)");
-        bytes memory data = abi.encode(kind, number, predecessor, terms.verifier, terms.stake, terms.deposit);
+        bytes32 domain = keccak256(abi.encode(kind, keccak256("Sentinel Pool"), keccak256("1"), block.chainid, pool));
+        kind = keccak256("Approval(bytes32 predecessor,address verifier,uint96 stake,uint96 deposit)");
+        bytes memory data = abi.encode(kind, predecessor, terms.verifier, terms.stake, terms.deposit);
         return keccak256(abi.encodePacked(hex"1901", domain, keccak256(data)));
     }
 
@@ -129,33 +137,20 @@ abstract contract PoolFixture is Fixture {
 
     function checkStall() internal {
         vm.prank(STRANGER);
-        pools.checkStall(number);
+        pool.checkStall();
     }
 
     function refund(address backer) internal returns (uint256) {
         vm.prank(backer);
-        return pools.refund(number);
+        return pool.refund();
     }
 
     function donate(uint256 amount) internal {
-        token.faucet(poolAccount(), amount);
+        token.faucet(address(pool), amount);
     }
 
-    function getPool() internal view returns (Pools.Pool memory pool) {
-        (pool, , ) = pools.getPool(number);
-    }
-
-    function poolAccount() internal view returns (address) {
-        return address(getPool().account);
-    }
-
-    /// @dev Uses the optimized build, as `deploy` does.
-    function _deployPools() private returns (Pools deployed) {
-        bytes memory code = bytes.concat(vm.getCode("contracts/Pools.sol:Pools"), abi.encode(market));
-        // solhint-disable-next-line no-inline-assembly
-        assembly ("memory-safe") {
-            deployed := create(0, add(code, 32), mload(code))
-        }
+    function getPool() internal view returns (IPool.State memory state) {
+        (state, , ) = pool.getPool();
     }
 }
 
@@ -180,7 +175,7 @@ abstract contract PoolChecks is PoolFixture {
         address[3] memory backers = [FIRST, SECOND, THIRD];
         uint256 total = 0;
         for (uint256 i = 0; i < 3; ++i) {
-            uint256 pledged = pools.getPledge(number, backers[i]).amount;
+            uint256 pledged = pool.getPledge(backers[i]).amount;
             uint256 share = (left * pledged) / getPool().target;
             uint256 wallet = token.balanceOf(backers[i]);
             uint256 amount = refund(backers[i]);
@@ -189,7 +184,7 @@ abstract contract PoolChecks is PoolFixture {
             total += amount;
         }
         assertEq(total, left, "all refunds");
-        assertEq(token.balanceOf(poolAccount()) + balanceOf(poolAccount()), 0, "what remains in the pool");
+        assertEq(token.balanceOf(address(pool)) + balanceOf(address(pool)), 0, "what remains in the pool");
         assertEq(token.balanceOf(ORGANIZER) + balanceOf(ORGANIZER), 0, "what the organizer has got");
     }
 }

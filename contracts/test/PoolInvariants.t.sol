@@ -2,12 +2,8 @@
 pragma solidity ^0.8.28;
 
 import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
-import {Job} from "../libraries/JobStates.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome, StepTotals} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {Pools} from "../Pools.sol";
+import {IPool} from "../interfaces/IPool.sol";
+import {Job, LeaseId, Outcome, Position, RoundRecord, StepTotals, Terms} from "../interfaces/Types.sol";
 import {PoolFixture} from "./PoolFixture.sol";
 import {Assertions} from "./Vm.sol";
 
@@ -35,6 +31,7 @@ contract PoolHandler is PoolFixture {
     mapping(bytes32 job => LeaseId) private _newestLease;
     mapping(bytes32 job => uint256) private _spent;
     address private _cheat; // The only worker that is slashed. Another one replaces it after its ban.
+    uint64 private _number;
     uint256 private _seed;
     uint40 private _time;
 
@@ -51,13 +48,13 @@ contract PoolHandler is PoolFixture {
     function act(uint256 seed) external {
         _seed = uint256(keccak256(abi.encode(seed, _time)));
         _advance(uint40(_draw(30) == 0 ? _draw(2 * STALL) : _draw(100)));
-        uint64 count = pools.poolCount();
+        uint64 count = factory.poolCount();
         _select(_draw(3) == 0 ? uint64(1 + _draw(count)) : count);
         uint256 choice = _draw(100);
         if (choice < 7 && (jobId != 0 || _time >= getPool().closesAt)) _open();
         else if (choice < 58 && getPool().pledged < getPool().target) _pledge();
         else if (choice < 11) _pledge();
-        else if (choice < 34 && _books[number].accepted.length != 0) _continue();
+        else if (choice < 34 && _books[_number].accepted.length != 0) _continue();
         else if (choice < 36 || (choice < 58 && jobId == 0)) _post();
         else if (choice < 42) _claim();
         else if (choice < 56) _record();
@@ -74,12 +71,12 @@ contract PoolHandler is PoolFixture {
     /// @notice Without the organizer and the verifier, a stranger ends every job, and every backer is refunded.
     /// @dev The owner decides the held pay.
     function windDown() external {
-        uint64 count = pools.poolCount();
+        uint64 count = factory.poolCount();
         // The first check may only renew an old note.
         for (uint256 i = 0; i < 3; ++i) {
             _advance(STALL);
             for (uint64 each = 1; each <= count; ++each) {
-                try pools.checkStall(each) {} catch {}
+                try factory.poolByNumber(each).checkStall() {} catch {}
             }
         }
         _advance(MAX_CONTINUING);
@@ -88,12 +85,12 @@ contract PoolHandler is PoolFixture {
             _refund(_draw(5));
             _resolveAll();
             for (uint256 i = 0; i < 5; ++i) {
-                Pools.Pledge memory own = pools.getPledge(number, _backers[i]);
+                IPool.Pledge memory own = pool.getPledge(_backers[i]);
                 if (own.amount != 0 && !own.settled) _refund(i);
             }
-            Pools.Pool memory pool = getPool();
-            uint256 held = token.balanceOf(address(pool.account)) + balanceOf(address(pool.account));
-            assertEq(held, pool.pledged == 0 ? _books[each].donated : 0, "what remains in a pool");
+            IPool.State memory state = getPool();
+            uint256 held = token.balanceOf(address(pool)) + balanceOf(address(pool));
+            assertEq(held, state.pledged == 0 ? _books[each].donated : 0, "what remains in a pool");
         }
         assertEq(vault.escrow(), 0, "escrow");
         checkBooks();
@@ -101,11 +98,11 @@ contract PoolHandler is PoolFixture {
 
     function checkBooks() public view {
         uint256 escrow = 0;
-        for (uint64 each = 1; each <= pools.poolCount(); ++each) escrow += _checkPool(each);
+        for (uint64 each = 1; each <= factory.poolCount(); ++each) escrow += _checkPool(each);
         assertEq(vault.escrow(), escrow, "escrow = unspent budgets");
         for (uint256 i = 0; i < 5; ++i) assertEq(token.balanceOf(_backers[i]), _wallets[i], "a backer's wallet");
         assertEq(balanceOf(ORGANIZER) + token.balanceOf(STRANGER), 0, "what the organizer and strangers have got");
-        assertEq(token.balanceOf(address(pools)), 0, "what the contract of all pools holds");
+        assertEq(token.balanceOf(address(factory)), 0, "what the factory holds");
         assertEq(reached["wrong refund"], 0, "wrong refunds");
         assertEq(reached["blocked refund"], 0, "blocked refunds");
         assertEq(reached["wrong successor"], 0, "wrong successors");
@@ -113,7 +110,8 @@ contract PoolHandler is PoolFixture {
     }
 
     function _select(uint64 chosen) private {
-        number = chosen;
+        _number = chosen;
+        pool = factory.poolByNumber(chosen);
         bytes32[] memory jobs = getPool().jobs;
         jobId = jobs.length == 0 ? bytes32(0) : jobs[jobs.length - 1];
     }
@@ -139,9 +137,9 @@ contract PoolHandler is PoolFixture {
     function _pledge() private {
         uint256 i = _draw(5);
         uint128 amount = pledge(_backers[i], uint128(_draw(getPool().target)));
-        _books[number].pledged[_backers[i]] += amount;
+        _books[_number].pledged[_backers[i]] += amount;
         _wallets[i] -= amount;
-        if (getPool().pledged == getPool().target) _books[number].filledAt = _time;
+        if (getPool().pledged == getPool().target) _books[_number].filledAt = _time;
     }
 
     function _post() private {
@@ -157,9 +155,9 @@ contract PoolHandler is PoolFixture {
     function _continue() private {
         if (_isRunning()) _closeAndBook(lastRecord());
         if (_draw(6) == 0 && _time < _continuingEndsAt()) _replaceVerifier();
-        bytes32[] storage accepted = _books[number].accepted;
+        bytes32[] storage accepted = _books[_number].accepted;
         bytes32 predecessor = accepted[accepted.length - 1];
-        (, Terms memory earlier, ) = market.getJob(predecessor);
+        (, Terms memory earlier, ) = lens.getJob(predecessor);
         Terms memory terms = successorTerms();
         bool isDue = terms.steps != 0 && _time < _continuingEndsAt();
         if (_tamper(terms)) isDue = false;
@@ -173,10 +171,10 @@ contract PoolHandler is PoolFixture {
             if (signer != OWNER) isDue = false;
         }
         vm.prank(ORGANIZER);
-        try pools.postSuccessor(number, terms, signature) returns (bytes32 job) {
+        try pool.postSuccessor(terms, signature) returns (bytes32 job) {
             ++reached[isDue ? "successor" : "wrong successor"];
             if (signature.length != 0) ++reached["approved successor"];
-            if (market.getProgress(predecessor).recordedSteps == earlier.steps) ++reached["successor after all steps"];
+            if (market.getJob(predecessor).recordedSteps == earlier.steps) ++reached["successor after all steps"];
             if (jobId != predecessor) ++reached["successor after a rejection"];
             jobId = job;
         } catch {
@@ -237,33 +235,33 @@ contract PoolHandler is PoolFixture {
 
     function _closeAndBook(RoundRecord memory record) private {
         uint256 earlier = _sumEarnings();
-        (Job memory job, Terms memory terms, ) = market.getJob(jobId);
+        (Job memory job, Terms memory terms, ) = lens.getJob(jobId);
         vm.prank(terms.verifier);
         market.closeRound(record);
-        if (terms.replicas == 1) passHeldPay();
+        if (terms.replicas == 1) passHeldPay(); // So some jobs end without held pay.
         _book(_sumEarnings() - earlier);
         if (job.rounds != 0) return;
-        _books[number].accepted.push(jobId);
-        if (_books[number].accepted.length == 5) ++reached["fifth job"];
+        _books[_number].accepted.push(jobId);
+        if (_books[_number].accepted.length == 5) ++reached["fifth job"];
     }
 
     function _book(uint256 amount) private {
-        _books[number].spent += amount;
+        _books[_number].spent += amount;
         _spent[jobId] += amount;
     }
 
     function _decideAny() private {
         bytes32 newest = jobId;
-        bytes32[] storage accepted = _books[number].accepted;
+        bytes32[] storage accepted = _books[_number].accepted;
         for (uint256 i = 0; i < accepted.length; ++i) {
             jobId = accepted[i];
             Job memory job = getJob();
             if (_time < job.endsAt || !job.claimed || _draw(3) == 0) continue;
-            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            Position[] memory positions = lens.listJobPositions(jobId, 0, type(uint256).max);
             _decide(positions[_draw(positions.length)].worker);
             if (getJob().payroll.steps.returned == job.payroll.steps.returned) continue;
             if (jobId != newest) ++reached["forfeit after a successor"];
-            if (_books[number].hasRefunded) ++reached["forfeit after a refund"];
+            if (_books[_number].hasRefunded) ++reached["forfeit after a refund"];
         }
         jobId = newest;
     }
@@ -272,7 +270,7 @@ contract PoolHandler is PoolFixture {
     function _decide(address worker) private {
         StepTotals memory steps = getPosition(worker).steps;
         if (steps.held + steps.frozen == 0) return;
-        (, Terms memory terms, ) = market.getJob(jobId);
+        (, Terms memory terms, ) = lens.getJob(jobId);
         bool canAudit = steps.held != 0 && terms.verifier == verifier;
         address accused = market.getLease(jobId, _newestLease[jobId]).worker;
         if (canAudit && accused == _cheat && worker == _cheat) {
@@ -293,18 +291,18 @@ contract PoolHandler is PoolFixture {
     }
 
     function _resolveAll() private {
-        bytes32[] storage accepted = _books[number].accepted;
+        bytes32[] storage accepted = _books[_number].accepted;
         for (uint256 i = 0; i < accepted.length; ++i) {
             jobId = accepted[i];
             uint256 earlier = _sumEarnings();
-            Market.Position[] memory positions = market.listJobPositions(jobId, 0, type(uint256).max);
+            Position[] memory positions = lens.listJobPositions(jobId, 0, type(uint256).max);
             for (uint256 j = 0; j < positions.length; ++j) {
                 if (positions[j].steps.held != 0) resolveHeld(positions[j].worker, _draw(2) == 0);
                 if (positions[j].steps.frozen != 0) resolveFrozen(positions[j].worker, _draw(2) == 0);
             }
             _book(_sumEarnings() - earlier);
         }
-        _select(number);
+        _select(_number);
     }
 
     function _checkStall() private {
@@ -323,14 +321,14 @@ contract PoolHandler is PoolFixture {
     /// @dev Half of the donations replace all that was spent. None comes after the last refund.
     function _donate() private {
         if (getPool().settled == getPool().target) return;
-        uint256 amount = _draw(2) == 0 ? _books[number].spent : _draw(1000);
+        uint256 amount = _draw(2) == 0 ? _books[_number].spent : _draw(1000);
         donate(amount);
-        _books[number].donated += amount;
+        _books[_number].donated += amount;
     }
 
     function _collect() private {
         if (_isRunning() && getJob().claimed && _draw(2) == 0) _closeAndBook(lastRecord());
-        address account = poolAccount();
+        address account = address(pool);
         vm.prank(STRANGER);
         market.refundJob(jobId);
         if (_draw(3) == 0 || balanceOf(account) == 0) return;
@@ -349,15 +347,15 @@ contract PoolHandler is PoolFixture {
     }
 
     function _refund(uint256 i) private {
-        Pools.Pool memory pool = getPool();
-        PoolBooks storage books = _books[number];
+        IPool.State memory state = getPool();
+        PoolBooks storage books = _books[_number];
         uint256 pledged = books.pledged[_backers[i]];
-        bool isDue = pledged != 0 && !pools.getPledge(number, _backers[i]).settled && _mayRefund(pool);
+        bool isDue = pledged != 0 && !pool.getPledge(_backers[i]).settled && _mayRefund(state);
         vm.prank(_backers[i]);
-        try pools.refund(number) returns (uint256 amount) {
+        try pool.refund() returns (uint256 amount) {
             _wallets[i] += amount;
             if (!isDue) ++reached["wrong refund"];
-            if (pool.pledged != pool.target) {
+            if (state.pledged != state.target) {
                 if (amount != pledged) ++reached["wrong refund"];
                 books.pledged[_backers[i]] = 0;
                 ++reached["pledge taken back"];
@@ -368,16 +366,16 @@ contract PoolHandler is PoolFixture {
             books.received[_backers[i]] += amount;
             uint256 total = books.received[_backers[i]];
             // Donations can pay for successors, so the run may have spent more than the pledges.
-            uint256 unspent = books.spent < pool.target ? pool.target - books.spent : 0;
+            uint256 unspent = books.spent < state.target ? state.target - books.spent : 0;
             // A donation between two refunds enlarges only the later ones.
-            uint256 share = (unspent * pledged) / pool.target;
+            uint256 share = (unspent * pledged) / state.target;
             if (total > share + books.donated + 4) ++reached["wrong refund"];
             if (_holdsPay()) ++reached["advance"];
             else if (total < share) ++reached["wrong refund"];
             ++reached[books.accepted.length == 0 ? "refund without a job" : "refund after a job"];
             if (books.accepted.length > 1) ++reached["refund after a successor"];
         } catch (bytes memory reason) {
-            if (_holdsPay() && bytes4(reason) == Pools.NothingToRefund.selector) return;
+            if (_holdsPay() && bytes4(reason) == IPool.NothingToRefund.selector) return;
             if (isDue) ++reached["blocked refund"];
         }
     }
@@ -388,9 +386,9 @@ contract PoolHandler is PoolFixture {
     }
 
     function _holdsPay() private view returns (bool) {
-        bytes32[] storage accepted = _books[number].accepted;
+        bytes32[] storage accepted = _books[_number].accepted;
         for (uint256 i = 0; i < accepted.length; ++i) {
-            Job memory job = market.getProgress(accepted[i]);
+            Job memory job = market.getJob(accepted[i]);
             if (job.payroll.steps.held + job.payroll.steps.frozen != 0) return true;
         }
         return false;
@@ -404,8 +402,8 @@ contract PoolHandler is PoolFixture {
 
     /// @dev The rule for successors, from the market and the handler's books alone.
     function _continuingEndsAt() private view returns (uint256) {
-        PoolBooks storage books = _books[number];
-        (Job memory job, Terms memory terms, ) = market.getJob(books.accepted[books.accepted.length - 1]);
+        PoolBooks storage books = _books[_number];
+        (Job memory job, Terms memory terms, ) = lens.getJob(books.accepted[books.accepted.length - 1]);
         if (books.hasRefunded || books.accepted.length == 5) return 0;
         uint256 undecided = terms.price * (job.payroll.steps.held + job.payroll.steps.frozen);
         terms.steps = 1;
@@ -417,10 +415,10 @@ contract PoolHandler is PoolFixture {
 
     /// @dev What the pool has once its jobs are refunded. It holds only before a backer's first share.
     function _sumFreeMoney() private view returns (uint256 money) {
-        PoolBooks storage books = _books[number];
+        PoolBooks storage books = _books[_number];
         money = getPool().target + books.donated - books.spent;
         for (uint256 i = 0; i < books.accepted.length; ++i) {
-            (Job memory job, Terms memory terms, ) = market.getJob(books.accepted[i]);
+            (Job memory job, Terms memory terms, ) = lens.getJob(books.accepted[i]);
             StepTotals memory steps = job.payroll.steps;
             uint256 settled = job.payroll.settledSteps;
             uint256 owed = terms.price * (steps.held + steps.frozen);
@@ -431,33 +429,34 @@ contract PoolHandler is PoolFixture {
     }
 
     /// @dev The rule for refunds, from the job's state and the time alone.
-    function _mayRefund(Pools.Pool memory pool) private view returns (bool) {
-        if (pool.pledged != pool.target) return true;
+    function _mayRefund(IPool.State memory state) private view returns (bool) {
+        if (state.pledged != state.target) return true;
         if (_isRunning()) return false;
-        if (_books[number].accepted.length == 0) return _time >= _books[number].filledAt + 1 days;
+        if (_books[_number].accepted.length == 0) return _time >= _books[_number].filledAt + 1 days;
         return _time >= _continuingEndsAt();
     }
 
     function _checkPool(uint64 each) private view returns (uint256 escrow) {
-        (Pools.Pool memory pool, , uint256 backers) = pools.getPool(each);
+        IPool checked = factory.poolByNumber(each);
+        (IPool.State memory state, , uint256 backers) = checked.getPool();
         PoolBooks storage books = _books[each];
         uint256 pledged = 0;
         for (uint256 i = 0; i < 5; ++i) {
             uint256 amount = books.pledged[_backers[i]];
-            assertEq(pools.getPledge(each, _backers[i]).amount, amount, "a pledge");
+            assertEq(checked.getPledge(_backers[i]).amount, amount, "a pledge");
             pledged += amount;
             if (amount != 0) --backers;
         }
         assertEq(backers, 0, "backers without a pledge");
-        assertEq(pool.pledged, pledged, "pledged");
-        assertTrue(pledged <= pool.target, "pledges within the target");
-        assertTrue(pool.jobs.length <= 5, "at most five jobs");
-        for (uint256 i = 0; i < books.accepted.length; ++i) assertEq(pool.jobs[i], books.accepted[i], "a job");
-        for (uint256 i = 0; i < pool.jobs.length; ++i) {
-            Job memory job = market.getProgress(pool.jobs[i]);
-            escrow += job.budget - _spent[pool.jobs[i]] - job.refund;
+        assertEq(state.pledged, pledged, "pledged");
+        assertTrue(pledged <= state.target, "pledges within the target");
+        assertTrue(state.jobs.length <= 5, "at most five jobs");
+        for (uint256 i = 0; i < books.accepted.length; ++i) assertEq(state.jobs[i], books.accepted[i], "a job");
+        for (uint256 i = 0; i < state.jobs.length; ++i) {
+            Job memory job = market.getJob(state.jobs[i]);
+            escrow += job.budget - _spent[state.jobs[i]] - job.refund;
         }
-        uint256 held = token.balanceOf(address(pool.account)) + balanceOf(address(pool.account)) + escrow;
+        uint256 held = token.balanceOf(address(checked)) + balanceOf(address(checked)) + escrow;
         assertEq(pledged + books.donated, books.spent + books.refunded + held, "in = pay + fees + refunds + held");
     }
 

@@ -3,15 +3,13 @@ pragma solidity ^0.8.28;
 
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
-import {Job} from "../libraries/JobStates.sol";
-import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {PoolAccount} from "../PoolAccount.sol";
-import {Pools} from "../Pools.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IPool} from "../interfaces/IPool.sol";
+import {IPoolFactory} from "../interfaces/IPoolFactory.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {IVerifierRegistry} from "../interfaces/IVerifierRegistry.sol";
+import {Job, LeaseId, Outcome, Terms} from "../interfaces/Types.sol";
+import {PoolFactory} from "../periphery/PoolFactory.sol";
 import {OddToken} from "./OddToken.sol";
 import {PoolChecks} from "./PoolFixture.sol";
 
@@ -20,95 +18,96 @@ contract PoolFundingTest is PoolChecks {
         vm.roll(77);
         Terms memory terms = poolTerms();
         vm.expectEmit();
-        emit Pools.PoolOpened(2, STRANGER, "file", "text");
+        emit IPoolFactory.PoolOpened(2, STRANGER, "file", "text");
         vm.prank(STRANGER);
-        assertEq(pools.open(terms, CLOSES_AT + 5, 1234, "file", "text"), 2, "number");
+        assertEq(factory.open(terms, CLOSES_AT + 5, 1234, "file", "text"), 2, "number");
 
-        (Pools.Pool memory pool, Terms memory stored, uint256 backers) = pools.getPool(2);
+        IPool opened = factory.poolByNumber(2);
+        (IPool.State memory state, Terms memory stored, uint256 backers) = opened.getPool();
         assertEq(keccak256(abi.encode(stored)), keccak256(abi.encode(terms)), "terms");
-        assertEq(pool.organizer, STRANGER, "organizer");
-        assertEq(pool.closesAt, CLOSES_AT + 5, "closing time");
-        assertEq(pool.openedBlock, 77, "block");
-        assertEq(pool.target, TARGET, "target");
-        assertEq(pool.minPledge, 1234, "smallest pledge");
-        assertEq(pool.pledged + backers, 0, "pledges");
-        assertEq(pools.poolCount(), 2, "pools");
-        assertEq(pools.poolOfAccount(address(pool.account)), 2, "the pool of the account");
-        assertTrue(address(pool.account) != poolAccount(), "an account of its own");
+        assertEq(state.organizer, STRANGER, "organizer");
+        assertEq(state.closesAt, CLOSES_AT + 5, "closing time");
+        assertEq(state.openedBlock, 77, "block");
+        assertEq(state.target, TARGET, "target");
+        assertEq(state.minPledge, 1234, "smallest pledge");
+        assertEq(state.pledged + backers, 0, "pledges");
+        assertEq(factory.poolCount(), 2, "pools");
+        assertEq(factory.poolOfAccount(address(opened)), 2, "the pool of the account");
+        assertEq(factory.poolOfJobFile(STRANGER, terms.jobFile), 2, "the pool of the job file");
+        assertTrue(address(opened) != address(pool), "an account of its own");
     }
 
     function test_APoolIsRefusedOutsideItsBounds() public {
         Terms memory terms = poolTerms();
         _expectOutOfBounds("closesAt", START, START + 1, START + MAX_DURATION);
-        pools.open(terms, START, MIN_PLEDGE, "f", "p");
+        factory.open(terms, START, MIN_PLEDGE, "f", "p");
         _expectOutOfBounds("closesAt", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
-        pools.open(terms, START + MAX_DURATION + 1, MIN_PLEDGE, "f", "p");
+        factory.open(terms, START + MAX_DURATION + 1, MIN_PLEDGE, "f", "p");
         _expectOutOfBounds("minPledge", 62, 63, TARGET);
-        pools.open(terms, CLOSES_AT, 62, "f", "p");
+        factory.open(terms, CLOSES_AT, 62, "f", "p");
         _expectOutOfBounds("minPledge", TARGET + 1, 63, TARGET);
-        pools.open(terms, CLOSES_AT, TARGET + 1, "f", "p");
+        factory.open(terms, CLOSES_AT, TARGET + 1, "f", "p");
         _expectOutOfBounds("jobFile", 65_537, 1, 65_536);
-        pools.open(terms, CLOSES_AT, MIN_PLEDGE, new bytes(65_537), "p");
+        factory.open(terms, CLOSES_AT, MIN_PLEDGE, new bytes(65_537), "p");
         _expectOutOfBounds("proposal", 32_769, 1, 32_768);
-        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", new bytes(32_769));
-        pools.open(terms, START + MAX_DURATION, 63, new bytes(65_536), new bytes(32_768));
+        factory.open(terms, CLOSES_AT, MIN_PLEDGE, "f", new bytes(32_769));
+        factory.open(terms, START + MAX_DURATION, 63, new bytes(65_536), new bytes(32_768));
     }
 
     function test_APoolIsRefusedIfTheMarketWouldRefuseItsJob() public {
         Terms memory terms = poolTerms();
         terms.deadline = MAX_DURATION + 1;
         _expectOutOfBounds("deadline", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
-        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
+        factory.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
 
         remove(verifier);
-        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
-        pools.open(poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p");
+        vm.expectPartialRevert(IVerifierRegistry.NotAdmitted.selector);
+        factory.open(poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p");
     }
 
     function test_AnOrganizerCannotReserveTheJobForItsOwnWorkers() public {
         Terms memory terms = poolTerms();
         terms.allowedWorkers = only(ORGANIZER);
         _expectOutOfBounds("allowedWorkers", 1, 0, 0);
-        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
+        factory.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
     }
 
-    function test_AnUnknownPoolTakesNothing() public {
-        number = 2;
-        vm.expectPartialRevert(Pools.UnknownPool.selector);
-        pledge(FIRST, MIN_PLEDGE);
-        expectRefusedRefund(FIRST, Pools.UnknownPool.selector);
-        expectRefusedPosting(Pools.UnknownPool.selector);
-        vm.expectPartialRevert(Pools.UnknownPool.selector);
-        checkStall();
-        vm.expectPartialRevert(Pools.UnknownPool.selector);
-        pools.getPool(0);
+    function test_TheCodeOfAllPoolsIsNoPool() public {
+        pool = IPool(PoolFactory(address(factory)).implementation());
+        assertEq(factory.poolOfAccount(address(pool)), 0, "its number");
+        vm.expectPartialRevert(IPool.PoolIsFull.selector);
+        pledgeApproved(FIRST, MIN_PLEDGE);
+        expectRefusedRefund(FIRST, IPool.NothingToRefund.selector);
+        expectRefusedPosting(IPool.NotOrganizer.selector);
+        vm.expectPartialRevert(IPool.NotFactory.selector);
+        pool.initialize(STRANGER, poolTerms(), CLOSES_AT, MIN_PLEDGE);
     }
 
     function test_PledgesAddUpAndStopAtTheTarget() public {
         pledge(FIRST, MIN_PLEDGE);
         vm.expectEmit();
-        emit Pools.Pledged(number, FIRST, 1);
-        pledge(FIRST, 1);
+        emit IPool.Pledged(FIRST, 1);
+        pledgeApproved(FIRST, 1);
         assertEq(pledge(SECOND, WALLET), TARGET - MIN_PLEDGE - 1, "what was missing");
         assertEq(token.balanceOf(SECOND), WALLET - (TARGET - MIN_PLEDGE - 1), "the backer's wallet");
-        assertEq(token.balanceOf(poolAccount()), TARGET, "the pool's money");
-        vm.expectPartialRevert(Pools.PoolIsFull.selector);
-        pledge(THIRD, MIN_PLEDGE);
+        assertEq(token.balanceOf(address(pool)), TARGET, "the pool's money");
+        vm.expectPartialRevert(IPool.PoolIsFull.selector);
+        pledgeApproved(THIRD, MIN_PLEDGE);
 
-        Pools.Pledge[] memory pledges = pools.listPledges(number, 0, 100);
+        IPool.Pledge[] memory pledges = pool.listPledges(0, 100);
         assertEq(pledges.length, 2, "backers");
         assertEq(pledges[0].backer, FIRST, "the first backer");
         assertEq(pledges[0].amount, MIN_PLEDGE + 1, "its pledges");
-        assertEq(pools.listPledges(number, 1, 2)[0].backer, SECOND, "the second page");
-        assertEq(pools.listPledges(number, 5, 9).length, 0, "a page past the end");
+        assertEq(pool.listPledges(1, 2)[0].backer, SECOND, "the second page");
+        assertEq(pool.listPledges(5, 9).length, 0, "a page past the end");
     }
 
     function test_OnlyThePledgeThatFillsThePoolMayBeSmall() public {
-        vm.expectRevert(abi.encodeWithSelector(Pools.PledgeTooSmall.selector, MIN_PLEDGE));
-        pledge(FIRST, MIN_PLEDGE - 1);
+        vm.expectRevert(abi.encodeWithSelector(IPool.PledgeTooSmall.selector, MIN_PLEDGE));
+        pledgeApproved(FIRST, MIN_PLEDGE - 1);
         pledge(FIRST, TARGET - 2);
-        vm.expectPartialRevert(Pools.PledgeTooSmall.selector);
-        pledge(SECOND, 1);
+        vm.expectPartialRevert(IPool.PledgeTooSmall.selector);
+        pledgeApproved(SECOND, 1);
         assertEq(pledge(SECOND, 2), 2, "the last pledge");
     }
 
@@ -116,9 +115,9 @@ contract PoolFundingTest is PoolChecks {
         vm.warp(CLOSES_AT - 1);
         pledge(FIRST, TARGET - 1);
         wait(1);
-        vm.expectRevert(abi.encodeWithSelector(Pools.PoolIsClosed.selector, CLOSES_AT));
-        pledge(SECOND, 1);
-        vm.expectRevert(abi.encodeWithSelector(Pools.PoolIsNotFull.selector, 1));
+        vm.expectRevert(abi.encodeWithSelector(IPool.PoolIsClosed.selector, CLOSES_AT));
+        pledgeApproved(SECOND, 1);
+        vm.expectRevert(abi.encodeWithSelector(IPool.PoolIsNotFull.selector, 1));
         postPoolJob();
         refund(FIRST);
         assertEq(token.balanceOf(FIRST), WALLET, "the backer's wallet");
@@ -128,65 +127,66 @@ contract PoolFundingTest is PoolChecks {
         pledge(FIRST, FIRST_PLEDGE);
         pledge(SECOND, SECOND_PLEDGE);
         vm.expectEmit();
-        emit Pools.PledgeRefunded(number, FIRST, FIRST_PLEDGE);
+        emit IPool.PledgeRefunded(FIRST, FIRST_PLEDGE);
         refund(FIRST);
         assertEq(token.balanceOf(FIRST), WALLET, "the backer's wallet");
-        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
-        expectRefusedRefund(ORGANIZER, Pools.NothingToRefund.selector);
-        (Pools.Pool memory pool, , uint256 backers) = pools.getPool(number);
-        assertEq(pool.pledged, SECOND_PLEDGE, "pledged");
+        expectRefusedRefund(FIRST, IPool.NothingToRefund.selector);
+        expectRefusedRefund(ORGANIZER, IPool.NothingToRefund.selector);
+        (IPool.State memory state, , uint256 backers) = pool.getPool();
+        assertEq(state.pledged, SECOND_PLEDGE, "pledged");
         assertEq(backers, 1, "backers");
 
         pledge(FIRST, MIN_PLEDGE);
-        assertEq(pools.getPledge(number, FIRST).amount, MIN_PLEDGE, "a new pledge");
+        assertEq(pool.getPledge(FIRST).amount, MIN_PLEDGE, "a new pledge");
     }
 
     function test_ADonationFillsNoPoolAndEnlargesNoPledge() public {
         pledge(FIRST, FIRST_PLEDGE);
         donate(TARGET);
-        expectRefusedPosting(Pools.PoolIsNotFull.selector);
+        expectRefusedPosting(IPool.PoolIsNotFull.selector);
         assertEq(refund(FIRST), FIRST_PLEDGE, "refund");
     }
 
     function test_PoolsShareNoMoney() public {
         pledge(FIRST, FIRST_PLEDGE);
-        uint64 earlier = number;
-        number = open(poolTerms());
+        IPool earlier = pool;
+        pool = open(poolTerms());
         startTraining();
         closeRound(lastRecord());
         wait(CONTINUING);
         assertRefunds(TARGET - sumEarnings());
-        number = earlier;
-        expectRefusedRefund(SECOND, Pools.NothingToRefund.selector);
+        pool = earlier;
+        expectRefusedRefund(SECOND, IPool.NothingToRefund.selector);
         assertEq(refund(FIRST), FIRST_PLEDGE, "the pledge to the other pool");
     }
 
     function test_ATokenThatKeepsAPartOrMovesNothingIsRefused() public {
+        approve(FIRST);
+        approve(SECOND);
         token.keep(true);
-        vm.expectRevert(abi.encodeWithSelector(Pools.InexactTransfer.selector, 10_000, 9900));
-        pledge(FIRST, 10_000);
+        vm.expectRevert(abi.encodeWithSelector(IPool.InexactTransfer.selector, 10_000, 9900));
+        pledgeApproved(FIRST, 10_000);
         token.keep(false);
         pledge(FIRST, 10_000);
 
         token.lie(true);
         vm.expectPartialRevert(SafeERC20.SafeERC20FailedOperation.selector);
-        pledge(SECOND, 10_000);
+        pledgeApproved(SECOND, 10_000);
         expectRefusedRefund(FIRST, SafeERC20.SafeERC20FailedOperation.selector);
     }
 
-    function test_ATokenCannotEnterThePoolsAgain() public {
+    function test_ATokenCannotEnterAPoolAgain() public {
         pledge(FIRST, FIRST_PLEDGE);
-        bytes[7] memory calls = [
-            abi.encodeCall(pools.open, (poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p")),
-            abi.encodeCall(pools.pledge, (number, MIN_PLEDGE)),
-            abi.encodeCall(pools.postJob, (number)),
-            abi.encodeCall(pools.postSuccessor, (number, poolTerms(), "")),
-            abi.encodeCall(pools.quoteSuccessor, (number)),
-            abi.encodeCall(pools.checkStall, (number)),
-            abi.encodeCall(pools.refund, (number))
+        bytes[6] memory calls = [
+            abi.encodeCall(pool.pledge, (MIN_PLEDGE)),
+            abi.encodeCall(pool.postJob, ()),
+            abi.encodeCall(pool.postSuccessor, (poolTerms(), "")),
+            abi.encodeCall(pool.quoteSuccessor, ()),
+            abi.encodeCall(pool.checkStall, ()),
+            abi.encodeCall(pool.refund, ())
         ];
         for (uint256 i = 0; i < calls.length; ++i) {
-            token.callBack(address(pools), calls[i]);
+            token.callBack(address(pool), calls[i]);
             pledge(SECOND, SECOND_PLEDGE);
             _assertReentryWasRefused();
             refund(SECOND);
@@ -203,7 +203,7 @@ contract PoolFundingTest is PoolChecks {
     }
 
     function _expectOutOfBounds(string memory term, uint256 value, uint256 lowest, uint256 highest) private {
-        vm.expectRevert(abi.encodeWithSelector(JobTerms.TermOutOfBounds.selector, term, value, lowest, highest));
+        vm.expectRevert(abi.encodeWithSelector(IMarket.TermOutOfBounds.selector, term, value, lowest, highest));
     }
 }
 
@@ -211,28 +211,28 @@ contract PoolJobTest is PoolChecks {
     function test_OnlyTheOrganizerPostsAndTheDeadlineCountsFromThen() public {
         fill();
         vm.warp(POSTING_ENDS_AT - 1);
-        vm.expectRevert(abi.encodeWithSelector(Pools.NotOrganizer.selector, ORGANIZER));
+        vm.expectRevert(abi.encodeWithSelector(IPool.NotOrganizer.selector, ORGANIZER));
         vm.prank(FIRST);
-        pools.postJob(number);
+        pool.postJob();
         postPoolJob();
 
-        (Job memory job, Terms memory posted, ) = market.getJob(jobId);
+        (Job memory job, Terms memory posted, ) = lens.getJob(jobId);
         Terms memory terms = poolTerms();
         terms.deadline = clock() + JOB_DURATION;
         assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
-        assertEq(job.submitter, poolAccount(), "submitter");
+        assertEq(job.submitter, address(pool), "submitter");
         assertEq(getPool().jobs[0], jobId, "the pool's job");
         assertEq(vault.escrow(), TARGET, "escrow");
-        assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
+        assertEq(token.allowance(address(pool), address(vault)), 0, "the allowance that remains");
     }
 
     function test_AJobThatIsNeverPostedCostsNothing() public {
         fill();
         vm.warp(POSTING_ENDS_AT - 1);
-        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitPosting.selector, POSTING_ENDS_AT));
+        vm.expectRevert(abi.encodeWithSelector(IPool.PledgesAwaitPosting.selector, POSTING_ENDS_AT));
         refund(FIRST);
         wait(1);
-        expectRefusedPosting(Pools.PostingIsOver.selector);
+        expectRefusedPosting(IPool.PostingIsOver.selector);
         assertRefunds(TARGET);
         assertEq(token.balanceOf(THIRD), WALLET, "the last backer's wallet");
     }
@@ -242,7 +242,7 @@ contract PoolJobTest is PoolChecks {
         assertEq(getPool().filledAt, 0, "not full");
         vm.warp(CLOSES_AT - 1);
         pledge(SECOND, WALLET);
-        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitPosting.selector, clock() + 1 days));
+        vm.expectRevert(abi.encodeWithSelector(IPool.PledgesAwaitPosting.selector, clock() + 1 days));
         refund(FIRST);
         wait(1 days - 1);
         postPoolJob();
@@ -252,9 +252,9 @@ contract PoolJobTest is PoolChecks {
         fill();
         postPoolJob();
         bytes32 rejected = jobId;
-        expectRefusedPosting(Market.JobHasNotEnded.selector);
+        expectRefusedPosting(IMarket.JobHasNotEnded.selector);
         wait(ACCEPTANCE);
-        expectRefusedRefund(FIRST, Pools.PledgesAwaitPosting.selector);
+        expectRefusedRefund(FIRST, IPool.PledgesAwaitPosting.selector);
         postPoolJob();
         assertTrue(jobId != rejected, "another job");
         assertEq(vault.escrow(), TARGET, "escrow");
@@ -275,7 +275,7 @@ contract PoolJobTest is PoolChecks {
     function test_AJobThatIsClosedAtOnceCostsItsFeesOnce() public {
         startJob();
         closeAsOrganizer();
-        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        expectRefusedPosting(IPool.PoolIsSpent.selector);
         assertEq(sumEarnings(), ACCEPTANCE_FEES, "fees");
         wait(CONTINUING);
         assertRefunds(TARGET - ACCEPTANCE_FEES);
@@ -285,7 +285,7 @@ contract PoolJobTest is PoolChecks {
         startJob();
         closeAsOrganizer();
         donate(ACCEPTANCE_FEES);
-        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        expectRefusedPosting(IPool.PoolIsSpent.selector);
         wait(CONTINUING);
         assertRefunds(TARGET);
     }
@@ -293,21 +293,21 @@ contract PoolJobTest is PoolChecks {
     /// @dev Some issuers can take tokens from an account, and give them back.
     function test_APoolThatHasLostMoneyRefundsAtOnceAndIsNeverPosted() public {
         fill();
-        vm.prank(poolAccount());
+        vm.prank(address(pool));
         token.transfer(STRANGER, 1);
-        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        expectRefusedPosting(IPool.PoolIsSpent.selector);
         donate(refund(FIRST) + 1);
-        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        expectRefusedPosting(IPool.PoolIsSpent.selector);
         assertEq(refund(SECOND) + refund(THIRD), TARGET, "the other refunds");
     }
 
     function test_NobodyIsRefundedWhileTheJobCanStillPay() public {
         LeaseId memory lease = startTraining();
         donate(TARGET);
-        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        expectRefusedRefund(FIRST, IMarket.JobHasNotEnded.selector);
         closeAsOrganizer();
         wait(GRACE - 1);
-        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        expectRefusedRefund(FIRST, IMarket.JobHasNotEnded.selector);
         pay(lease, 3);
         wait(1 + CONTINUING);
         assertRefunds(2 * TARGET - sumEarnings());
@@ -318,13 +318,13 @@ contract PoolJobTest is PoolChecks {
         closeRound(lastRecord());
         wait(CONTINUING);
         refund(FIRST);
-        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
-        expectRefusedRefund(STRANGER, Pools.NothingToRefund.selector);
-        vm.expectPartialRevert(Pools.PoolIsFull.selector);
-        pledge(FIRST, MIN_PLEDGE);
-        Pools.Pledge memory own = pools.getPledge(number, FIRST);
+        expectRefusedRefund(FIRST, IPool.NothingToRefund.selector);
+        expectRefusedRefund(STRANGER, IPool.NothingToRefund.selector);
+        vm.expectPartialRevert(IPool.PoolIsFull.selector);
+        pledgeApproved(FIRST, MIN_PLEDGE);
+        IPool.Pledge memory own = pool.getPledge(FIRST);
         assertTrue(own.settled && own.amount == FIRST_PLEDGE, "the pledge");
-        assertEq(pools.listPledges(number, 0, 9).length, 3, "backers");
+        assertEq(pool.listPledges(0, 9).length, 3, "backers");
     }
 
     function test_AJobThatSpendsItsWholeBudgetRefundsNothingAtOnce() public {
@@ -348,7 +348,7 @@ contract PoolJobTest is PoolChecks {
     function test_APoolThatLosesItsVerifierBeforeThePostingCostsNothing() public {
         fill();
         remove(verifier);
-        expectRefusedPosting(VerifierRegistry.NotAdmitted.selector);
+        expectRefusedPosting(IVerifierRegistry.NotAdmitted.selector);
         vm.warp(POSTING_ENDS_AT);
         assertRefunds(TARGET);
     }
@@ -357,7 +357,7 @@ contract PoolJobTest is PoolChecks {
         Terms memory terms = poolTerms();
         terms.startFee = 10_000_000;
         terms.storageFee = 50_000_000;
-        number = open(terms);
+        pool = open(terms);
         startJob();
         closeAsOrganizer();
         assertEq(sumEarnings(), 10_250_000, "the fees of the verifier and the coordinator");
@@ -368,13 +368,13 @@ contract PoolJobTest is PoolChecks {
     function test_OthersMayBringTheRefundBackFirst() public {
         for (uint256 i = 0; i < 2; ++i) {
             uint256 earlier = sumEarnings();
-            number = open(poolTerms());
+            pool = open(poolTerms());
             startTraining();
             closeRound(lastRecord());
             vm.prank(STRANGER);
             market.refundJob(jobId);
             if (i == 1) {
-                address account = poolAccount();
+                address account = address(pool);
                 vm.prank(ORGANIZER);
                 vault.withdraw(account);
             }
@@ -385,13 +385,13 @@ contract PoolJobTest is PoolChecks {
 
     function test_TheOrganizersHotKeyRedirectsNothing() public {
         startTraining();
-        address account = poolAccount();
+        address account = address(pool);
         vm.startPrank(ORGANIZER);
         vault.setRecipient(ORGANIZER);
         vault.setHotKey(STRANGER, WALLET);
-        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        vm.expectPartialRevert(IStakeVault.NotEnoughFreeStake.selector);
         market.claimSlot(jobId, 1, account);
-        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        vm.expectPartialRevert(IStakeVault.NotEnoughFreeStake.selector);
         vault.unbond(account, 1);
         market.closeJob(jobId);
         wait(GRACE);
@@ -405,25 +405,16 @@ contract PoolJobTest is PoolChecks {
 
     function test_NoBackerClosesARunningJob() public {
         startTraining();
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vm.prank(FIRST);
         market.closeJob(jobId);
     }
 
-    function test_TheAccountObeysOnlyThePools() public {
+    function test_NobodySetsUpAPoolAgain() public {
         fill();
-        PoolAccount account = getPool().account;
-        Terms memory terms = defaultTerms();
-        bytes memory refusal = abi.encodeWithSelector(PoolAccount.NotPools.selector, ORGANIZER);
-        vm.startPrank(ORGANIZER);
-        vm.expectRevert(refusal);
-        account.pay(ORGANIZER, 1);
-        vm.expectRevert(refusal);
-        account.postJob(terms, 0, TARGET);
-        vm.expectRevert(refusal);
-        account.closeJob(0);
-        vm.expectRevert(refusal);
-        account.collect();
+        vm.expectRevert(abi.encodeWithSelector(IPool.NotFactory.selector, ORGANIZER));
+        vm.prank(ORGANIZER);
+        pool.initialize(ORGANIZER, poolTerms(), CLOSES_AT, MIN_PLEDGE);
     }
 
     function test_ABackerThatCannotReceiveBlocksNobody() public {
@@ -435,7 +426,7 @@ contract PoolJobTest is PoolChecks {
         expectRefusedRefund(FIRST, OddToken.BlockedAccount.selector);
         assertEq(refund(SECOND), (left * SECOND_PLEDGE) / TARGET, "the second share");
         refund(THIRD);
-        assertTrue(token.balanceOf(poolAccount()) >= (left * FIRST_PLEDGE) / TARGET, "the first share waits");
+        assertTrue(token.balanceOf(address(pool)) >= (left * FIRST_PLEDGE) / TARGET, "the first share waits");
     }
 
     function test_ATokenThatStartsToKeepAPartBlocksNoRefund() public {
@@ -445,7 +436,7 @@ contract PoolJobTest is PoolChecks {
         uint256 left = TARGET - sumEarnings();
         token.keep(true);
         assertEq(refund(THIRD) + refund(SECOND) + refund(FIRST), left - left / 100, "refunds");
-        assertEq(token.balanceOf(poolAccount()), 0, "what remains in the pool");
+        assertEq(token.balanceOf(address(pool)), 0, "what remains in the pool");
     }
 
     function testFuzz_PayFeesAndRefundsAddUpToThePledges(uint256 seed, uint16 donation, uint8 steps) public {
@@ -486,21 +477,21 @@ contract PoolJobTest is PoolChecks {
         uint256 left = TARGET - sumEarnings();
         for (uint256 i = 0; i < count; ++i) {
             address backer = address(uint160(0x8000 + (((seed >> 8) + i) % count)));
-            uint256 share = (left * pools.getPledge(number, backer).amount) / TARGET;
+            uint256 share = (left * pool.getPledge(backer).amount) / TARGET;
             uint256 amount = refund(backer);
             assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
         }
-        assertEq(token.balanceOf(poolAccount()), 0, "what remains in the pool");
+        assertEq(token.balanceOf(address(pool)), 0, "what remains in the pool");
     }
 }
 
-/// @notice Each test starts after the end of a pool's swarm, which holds the pay of one account.
+/// @notice Each test starts after the end of a pool's job, which holds the pay of one account.
 contract PoolAdvancesTest is PoolChecks {
     function setUp() public override {
         super.setUp();
         Terms memory terms = poolTerms();
         terms.replicas = 2;
-        number = open(terms);
+        pool = open(terms);
         startJob();
         LeaseId memory lease = claim(WORKER, 0);
         closeRound(payRecord(lease, 36));
@@ -511,11 +502,11 @@ contract PoolAdvancesTest is PoolChecks {
     function test_AnEarlyRefundLosesNothingOfLaterReturns() public {
         uint256 early = refund(FIRST);
         assertEq(early, (uint256(getJob().refund) * FIRST_PLEDGE) / TARGET, "the advance");
-        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
+        expectRefusedRefund(FIRST, IPool.NothingToRefund.selector);
         slash(LeaseId(0, 1));
         uint256 total = early + refund(FIRST);
         assertEq(total, (uint256(getJob().refund) * FIRST_PLEDGE) / TARGET, "the whole share");
-        assertTrue(total > early && pools.getPledge(number, FIRST).settled, "a second and final refund");
+        assertTrue(total > early && pool.getPledge(FIRST).settled, "a second and final refund");
         assertEq(total + refund(SECOND) + refund(THIRD), getJob().refund, "all refunds");
     }
 
@@ -532,14 +523,14 @@ contract PoolAdvancesTest is PoolChecks {
         uint256 left = TARGET - sumEarnings();
         uint256 pledges = TARGET;
         for (uint256 i = 0; i < 3; ++i) {
-            uint256 pledged = pools.getPledge(number, backers[i]).amount;
+            uint256 pledged = pool.getPledge(backers[i]).amount;
             uint256 share = (left * pledged) / pledges;
             refund(backers[i]);
             assertEq(token.balanceOf(backers[i]), WALLET - pledged + share, "as without any advance");
             left -= share;
             pledges -= pledged;
         }
-        assertEq(token.balanceOf(poolAccount()) + vault.escrow() + getPool().advanced, 0, "what remains");
+        assertEq(token.balanceOf(address(pool)) + vault.escrow() + getPool().advanced, 0, "what remains");
     }
 }
 
@@ -547,13 +538,13 @@ contract PoolStallTest is PoolChecks {
     function test_AStrangerClosesTheJobOfAVanishedOrganizerWhileASlotIsHeld() public {
         startTraining();
         vm.expectEmit();
-        emit Pools.StepsNoted(number, 7);
+        emit IPool.StepsNoted(7);
         checkStall();
         uint40 until = clock() + STALL;
         vm.warp(until - 1);
-        vm.expectRevert(abi.encodeWithSelector(Pools.NoteIsRecent.selector, until));
+        vm.expectRevert(abi.encodeWithSelector(IPool.NoteIsRecent.selector, until));
         checkStall();
-        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        expectRefusedRefund(FIRST, IMarket.JobHasNotEnded.selector);
         wait(1);
         checkStall();
         assertEq(getJob().closesAt, until, "closed");
@@ -585,7 +576,7 @@ contract PoolStallTest is PoolChecks {
 
     function test_ANoteOfARejectedJobDoesNotCloseTheNextOne() public {
         fill();
-        vm.expectPartialRevert(Market.UnknownJob.selector);
+        vm.expectPartialRevert(IMarket.UnknownJob.selector);
         checkStall();
         postPoolJob();
         checkStall();
@@ -610,7 +601,7 @@ contract PoolStallTest is PoolChecks {
     function _startLongJob(uint32 steps) private returns (LeaseId memory) {
         Terms memory terms = poolTerms();
         terms.steps = steps;
-        number = open(terms);
+        pool = open(terms);
         startJob();
         return claim(WORKER, 0);
     }

@@ -1,23 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {JobStates} from "../libraries/JobStates.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
-import {StepTotals} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {Payroll} from "../Payroll.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {IVerifierRegistry} from "../interfaces/IVerifierRegistry.sol";
+import {LeaseId, PayState, RoundRecord, StepTotals, Terms, Work} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract RecordsTest is Fixture {
-    function test_ARecordHoldsThePayOfASwarmAndOfASingleReplica() public {
+    function test_ARecordHoldsThePayWithAnyNumberOfReplicas() public {
         for (uint256 i = 1; i <= 2; ++i) {
-            if (i == 2) jobId = post(soloTerms());
+            if (i == 2) jobId = post(oneReplicaTerms());
             RoundRecord memory record = payRecord(claim(WORKER, 0), 4);
             vm.expectEmit();
-            emit Payroll.PayMoved(jobId, WORKER, Payroll.PayState.Unrecorded, Payroll.PayState.Held, 4, 4 * PRICE);
+            emit IMarket.PayMoved(jobId, WORKER, PayState.Unrecorded, PayState.Held, 4, 4 * PRICE);
             closeRound(record);
             assertEq(vault.escrow(), i * BUDGET, "nobody is paid");
             assertSteps(WORKER, StepTotals(4, 0, 0, 0, 0));
@@ -40,8 +36,8 @@ contract RecordsTest is Fixture {
         RoundRecord memory record = payRecord(claim(WORKER, 0), 1);
         setHotKey(verifier, HOT_KEY, 0);
         remove(verifier);
-        expectRefusedRecord(record, VerifierRegistry.NotAdmitted.selector);
-        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
+        expectRefusedRecord(record, IVerifierRegistry.NotAdmitted.selector);
+        vm.expectPartialRevert(IVerifierRegistry.NotAdmitted.selector);
         vm.prank(HOT_KEY);
         market.closeRound(record);
     }
@@ -57,7 +53,7 @@ contract RecordsTest is Fixture {
         assertEq(record.parent, firstDigest, "parent");
         bytes32 digest = keccak256(abi.encode(record));
         vm.expectEmit();
-        emit Market.RoundClosed(jobId, digest, 70, record);
+        emit IMarket.RoundClosed(jobId, digest, 70, record);
         assertEq(closeRound(record), digest, "digest");
         assertEq(getJob().newestRecordBlock, 90, "block");
         assertEq(getJob().rounds, 2, "rounds");
@@ -69,12 +65,12 @@ contract RecordsTest is Fixture {
         RoundRecord memory winner = payRecord(id, 10);
         RoundRecord memory rival = payRecord(id, 11);
         closeRound(winner);
-        expectRefusedRecord(rival, Market.WrongParent.selector);
-        expectRefusedRecord(winner, Market.WrongParent.selector);
+        expectRefusedRecord(rival, IMarket.WrongParent.selector);
+        expectRefusedRecord(winner, IMarket.WrongParent.selector);
     }
 
     function test_AnEndedLeaseIsPaid() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory first = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, first);
@@ -86,14 +82,14 @@ contract RecordsTest is Fixture {
 
     function test_ALeaseThatDoesNotExistIsRefused() public {
         claim(WORKER, 0);
-        expectRefusedRecord(payRecord(LeaseId(0, 2), 1), JobStates.UnknownLease.selector);
-        expectRefusedRecord(dropRecord(LeaseId(1, 1)), JobStates.UnknownLease.selector);
+        expectRefusedRecord(payRecord(LeaseId(0, 2), 1), IMarket.UnknownLease.selector);
+        expectRefusedRecord(dropRecord(LeaseId(1, 1)), IMarket.UnknownLease.selector);
     }
 
     function test_NoListOfARecordIsLongerThanTheJobHasSlots() public {
         LeaseId memory id = claim(WORKER, 0);
         for (uint256 list = 0; list < 5; ++list) {
-            expectRefusedRecord(_withList(list, 5, id), Market.RecordTooLarge.selector);
+            expectRefusedRecord(_withList(list, 5, id), IMarket.RecordTooLarge.selector);
             closeRound(_withList(list, 4, id));
         }
     }
@@ -101,10 +97,10 @@ contract RecordsTest is Fixture {
     function test_ReplicasShareTheStepsOfTheirStage() public {
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 2);
-        expectRefusedRecord(_payBoth(first, second, STEPS / 2 + 1), Payroll.TooManySteps.selector);
-        expectRefusedRecord(_payBoth(first, first, STEPS / 2 + 1), Payroll.TooManySteps.selector);
+        expectRefusedRecord(_payBoth(first, second, STEPS / 2 + 1), IMarket.TooManySteps.selector);
+        expectRefusedRecord(_payBoth(first, first, STEPS / 2 + 1), IMarket.TooManySteps.selector);
         closeRound(_payBoth(first, second, STEPS / 2));
-        expectRefusedRecord(payRecord(first, 1), Payroll.TooManySteps.selector);
+        expectRefusedRecord(payRecord(first, 1), IMarket.TooManySteps.selector);
         closeRound(payRecord(claim(WORKER, 1), STEPS));
     }
 
@@ -121,14 +117,14 @@ contract RecordsTest is Fixture {
     }
 
     function test_TheFeeDoesNotDependOnTheRounds() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory id = claim(WORKER, 0);
         for (uint256 i = 0; i < 10; ++i) pay(id, 1);
         assertEq(balanceOf(COORDINATOR), 762, "as for ten steps in one round");
     }
 
-    function testFuzz_TheBudgetCoversAllSteps(uint16 price, uint16 verifierPrice, uint8 split, bool isSwarm) public {
-        Terms memory terms = isSwarm ? defaultTerms() : soloTerms();
+    function testFuzz_TheBudgetCoversAllSteps(uint16 price, uint16 verifierPrice, uint8 split, bool isWide) public {
+        Terms memory terms = isWide ? defaultTerms() : oneReplicaTerms();
         terms.price = 1 + (price % 10_000);
         terms.verifierPrice = verifierPrice % 10_000;
         terms.stake = MIN_STAKE;
@@ -147,7 +143,7 @@ contract RecordsTest is Fixture {
     }
 
     function _expectRefusedSender(address sender, RoundRecord memory record) private {
-        vm.expectRevert(abi.encodeWithSelector(StakeVault.NotAuthorized.selector, verifier, sender));
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.NotAuthorized.selector, verifier, sender));
         vm.prank(sender);
         market.closeRound(record);
     }

@@ -1,14 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {NEVER} from "../libraries/JobStates.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Settlements.sol";
-import {Reservations} from "../Reservations.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {LeaseId, NEVER, Outcome, RoundRecord} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
-/// @notice Each test starts with one lease in a swarm, which may leave.
+/// @notice Each test starts with one lease in a job, which may leave.
 contract ReservationsTest is Fixture {
     LeaseId private _lease;
 
@@ -23,7 +21,7 @@ contract ReservationsTest is Fixture {
         closeRound(lastRecord());
         wait(100 * SLASHABLE);
         assertStake(WORKER, BONDED, STAKE);
-        assertEq(market.listPositions(WORKER)[0].reservedUntil, NEVER, "reserved until");
+        assertEq(lens.listPositions(WORKER)[0].reservedUntil, NEVER, "reserved until");
         assertEq(getSlot(0).newest.slashableUntil, NEVER, "slashable until");
         slash(_lease);
         assertStake(WORKER, BONDED - SLASH, 0);
@@ -34,7 +32,7 @@ contract ReservationsTest is Fixture {
         closeRound(payRecord(_lease, 10));
         closeRound(dropRecord(_lease));
         settle(WORKER, 10, Outcome.Passed);
-        assertEq(market.listPositions(WORKER).length, 0, "positions");
+        assertEq(lens.listPositions(WORKER).length, 0, "positions");
         unbond(WORKER, BONDED);
     }
 
@@ -54,7 +52,7 @@ contract ReservationsTest is Fixture {
         settle(WORKER, 1, Outcome.Passed);
         settle(WORKER, 1, Outcome.Failed);
         assertStake(WORKER, BONDED, 0);
-        expectRefusedSlash(encodeSlash(_lease), Reservations.NoLongerSlashable.selector);
+        expectRefusedSlash(encodeSlash(_lease), IMarket.NoLongerSlashable.selector);
     }
 
     function test_AFaultyDropLocksTheStakeForTheSlashablePeriod() public {
@@ -63,7 +61,7 @@ contract ReservationsTest is Fixture {
         _checkReservedForOnePeriod(BONDED - DEPOSIT);
     }
 
-    function test_ALeaseThatLeavesASwarmStaysReservedForTwoRecords() public {
+    function test_ALeaseThatLeavesStaysReservedForTwoRecords() public {
         leaveSlot(WORKER, _lease);
         closeRound(emptyRecord());
         assertStake(WORKER, BONDED, STAKE);
@@ -89,7 +87,7 @@ contract ReservationsTest is Fixture {
         closeRound(payRecord(_lease, 1));
         leaveSlot(WORKER, _lease);
         closeRound(dropRecord(claim(WORKER, 1)));
-        vm.expectRevert(abi.encodeWithSelector(StakeVault.NotEnoughFreeStake.selector, STAKE, STAKE - DEPOSIT));
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.NotEnoughFreeStake.selector, STAKE, STAKE - DEPOSIT));
         claim(WORKER, 1);
     }
 
@@ -123,10 +121,10 @@ contract ReservationsTest is Fixture {
         vm.prank(WORKER);
         vault.deposit(10 * BONDED);
         _moveToOtherJobs(64);
-        vm.expectPartialRevert(Reservations.TooManyJobs.selector);
+        vm.expectPartialRevert(IMarket.TooManyJobs.selector);
         claim(WORKER, 0);
         closeRound(faultRecord(_lease));
-        assertEq(market.listPositions(WORKER).length, 64, "positions");
+        assertEq(lens.listPositions(WORKER).length, 64, "positions");
     }
 
     /// @dev The worker's reservation ends, and it gets held pay in other jobs.
@@ -149,6 +147,6 @@ contract ReservationsTest is Fixture {
         assertStake(WORKER, stake, STAKE);
         wait(1);
         assertStake(WORKER, stake, 0);
-        expectRefusedSlash(encodeSlash(_lease), Reservations.NoLongerSlashable.selector);
+        expectRefusedSlash(encodeSlash(_lease), IMarket.NoLongerSlashable.selector);
     }
 }

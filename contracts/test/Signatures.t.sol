@@ -2,16 +2,17 @@
 pragma solidity ^0.8.28;
 
 import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
-import {Court} from "../Court.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {Court} from "../core/Court.sol";
+import {ICourt} from "../interfaces/ICourt.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {LeaseId} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 /// @notice Each test starts with a report that nobody has signed.
 contract SignaturesTest is Fixture {
     uint256 private constant CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141;
 
-    Court.Report private _report;
+    ICourt.Report private _report;
     bytes32 private _digest;
 
     function setUp() public override {
@@ -25,7 +26,7 @@ contract SignaturesTest is Fixture {
         address fixedAddress = address(0x1000);
         vm.chainId(5);
         vm.etch(fixedAddress, address(court).code);
-        Court.Report memory report = Court.Report(
+        ICourt.Report memory report = ICourt.Report(
             bytes32(uint256(1)),
             LeaseId(2, 3),
             address(4),
@@ -40,21 +41,21 @@ contract SignaturesTest is Fixture {
     function test_ThereIsOneSignatureForEachCountersigner() public {
         for (uint256 count = 0; count <= 2; count += 2) {
             bytes memory signature = sign(verifier, _digest);
-            vm.expectRevert(abi.encodeWithSelector(Court.WrongSignatureCount.selector, count, 1));
+            vm.expectRevert(abi.encodeWithSelector(ICourt.WrongSignatureCount.selector, count, 1));
             court.slash(_report, signature, only(judge), new bytes[](count));
         }
     }
 
     function test_NeitherSignatureStandsForTheOther() public {
-        expectRefusedSlash(_encodeSignedBy(verifier, verifier), StakeVault.NotAuthorized.selector);
-        expectRefusedSlash(_encodeSignedBy(judge, judge), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(verifier, verifier), IStakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(judge, judge), IStakeVault.NotAuthorized.selector);
     }
 
     function test_AHotKeySignsUntilItIsRevoked() public {
         address hotKey = makeSigner(300);
         setHotKey(judge, hotKey, 0);
         setHotKey(judge, address(0), 0);
-        expectRefusedSlash(_encodeSignedBy(verifier, hotKey), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(verifier, hotKey), IStakeVault.NotAuthorized.selector);
         setHotKey(judge, hotKey, 0);
         sendSlash(_encodeSignedBy(verifier, hotKey));
     }
@@ -64,13 +65,13 @@ contract SignaturesTest is Fixture {
         setHotKey(verifier, hotKey, 0);
         bytes memory signature = sign(verifier, _digest);
         bytes[] memory signatures = signByAll(only(hotKey), _digest);
-        vm.expectRevert(abi.encodeWithSelector(Court.DuplicateSigner.selector, verifier));
+        vm.expectRevert(abi.encodeWithSelector(ICourt.DuplicateSigner.selector, verifier));
         court.slash(_report, signature, only(verifier), signatures);
     }
 
     function test_AKeyOfTwoVerifiersCountsOnce() public {
         setHotKey(judge, verifier, 0);
-        expectRefusedSlash(_encodeSignedBy(verifier, verifier), Court.DuplicateSigner.selector);
+        expectRefusedSlash(_encodeSignedBy(verifier, verifier), ICourt.DuplicateSigner.selector);
     }
 
     function test_AMalformedOrMirroredSignatureIsRefused() public {
@@ -82,18 +83,18 @@ contract SignaturesTest is Fixture {
 
     function test_SignaturesDoNotFitAnotherChain() public {
         vm.chainId(block.chainid + 1);
-        expectRefusedSlash(_encodeSignedBy(verifier, judge), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(verifier, judge), IStakeVault.NotAuthorized.selector);
     }
 
     function test_SignaturesDoNotFitAnotherDeployment() public {
         deployAndJoin(defaultConfig());
-        expectRefusedSlash(_encodeSignedBy(verifier, judge), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encodeSignedBy(verifier, judge), IStakeVault.NotAuthorized.selector);
     }
 
     function test_ACountersignatureFitsOneReport() public {
         _report.evidence = "other evidence";
         bytes memory signature = sign(verifier, court.reportDigest(_report));
-        expectRefusedSlash(_encode(signature, sign(judge, _digest)), StakeVault.NotAuthorized.selector);
+        expectRefusedSlash(_encode(signature, sign(judge, _digest)), IStakeVault.NotAuthorized.selector);
     }
 
     function _encodeSignedBy(address reporterKey, address judgeKey) private view returns (bytes memory) {

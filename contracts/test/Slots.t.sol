@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
-import {Market} from "../Market.sol";
-import {Reservations} from "../Reservations.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IMarketLens} from "../interfaces/IMarketLens.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Job, LeaseId, RoundRecord, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract SlotsTest is Fixture {
@@ -13,23 +12,23 @@ contract SlotsTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         wait(250);
         vm.expectEmit();
-        emit Reservations.SlotClaimed(jobId, WORKER, LeaseId(3, 1), HOT_KEY);
+        emit IMarket.SlotClaimed(jobId, WORKER, LeaseId(3, 1), HOT_KEY);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 3, WORKER);
         setHotKey(WORKER, STRANGER, STAKE);
-        Market.Slot memory slot = getSlot(3);
+        IMarketLens.Slot memory slot = getSlot(3);
         assertTrue(!slot.vacant, "taken");
         assertEq(slot.newest.key, HOT_KEY, "key");
         assertStake(WORKER, BONDED, STAKE);
         assertEq(slot.newest.claimedAt, START + 250, "claimed at");
-        assertEq(market.listHeldLeases(WORKER)[0].id.slot, 3, "listed for the worker");
+        assertEq(lens.listHeldLeases(WORKER)[0].id.slot, 3, "listed for the worker");
     }
 
     function test_OnlyAVacantSlotOfTheJobCanBeClaimed() public {
-        vm.expectPartialRevert(Reservations.UnknownSlot.selector);
+        vm.expectPartialRevert(IMarket.UnknownSlot.selector);
         claim(WORKER, 4);
         claim(WORKER, 0);
-        vm.expectPartialRevert(Reservations.SlotTaken.selector);
+        vm.expectPartialRevert(IMarket.SlotTaken.selector);
         claim(RIVAL, 0);
     }
 
@@ -38,7 +37,7 @@ contract SlotsTest is Fixture {
         terms.allowedWorkers = new address[](2);
         terms.allowedWorkers[1] = WORKER;
         jobId = post(terms);
-        vm.expectPartialRevert(Reservations.WorkerNotAllowed.selector);
+        vm.expectPartialRevert(IMarket.WorkerNotAllowed.selector);
         claim(RIVAL, 0);
         claim(WORKER, 0);
     }
@@ -46,13 +45,13 @@ contract SlotsTest is Fixture {
     function test_OnlyTheWorkerLeavesAndOnlyOnce() public {
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         leaveSlot(SUBMITTER, id);
         vm.expectEmit();
-        emit Reservations.SlotLeft(jobId, WORKER, id);
+        emit IMarket.SlotLeft(jobId, WORKER, id);
         leaveSlot(WORKER, id);
         assertTrue(getSlot(0).vacant, "vacant");
-        vm.expectPartialRevert(Reservations.LeaseHasEnded.selector);
+        vm.expectPartialRevert(IMarket.LeaseHasEnded.selector);
         leaveSlot(WORKER, id);
     }
 
@@ -60,7 +59,7 @@ contract SlotsTest is Fixture {
         wait(MIN_HOLD);
         LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD - 1);
-        vm.expectPartialRevert(Reservations.TooEarlyToLeave.selector);
+        vm.expectPartialRevert(IMarket.TooEarlyToLeave.selector);
         leaveSlot(WORKER, id);
         closeJob();
         leaveSlot(WORKER, id);
@@ -68,11 +67,11 @@ contract SlotsTest is Fixture {
 
     function test_TheStakeOfASingleReplicaServesTheNextClaimAfterTwoRecords() public {
         unbond(WORKER, BONDED - 2 * STAKE);
-        bytes32 swarm = jobId;
+        bytes32 first = jobId;
         claim(WORKER, 0);
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory id = claim(WORKER, 0);
-        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        vm.expectPartialRevert(IStakeVault.NotEnoughFreeStake.selector);
         claim(WORKER, 1);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
@@ -80,8 +79,8 @@ contract SlotsTest is Fixture {
         assertStake(WORKER, 2 * STAKE, 2 * STAKE);
         closeRound(emptyRecord());
         assertStake(WORKER, 2 * STAKE, STAKE);
-        assertEq(market.listHeldLeases(WORKER).length, 1, "held");
-        jobId = swarm;
+        assertEq(lens.listHeldLeases(WORKER).length, 1, "held");
+        jobId = first;
         claim(WORKER, 2);
         assertStake(WORKER, 2 * STAKE, 2 * STAKE);
     }
@@ -100,7 +99,7 @@ contract SlotsTest is Fixture {
         claim(WORKER, 0);
         closeRound(record);
         claim(WORKER, 1);
-        assertEq(market.listHeldLeases(WORKER).length, 2, "held");
+        assertEq(lens.listHeldLeases(WORKER).length, 2, "held");
         assertStake(WORKER, BONDED - DEPOSIT, 2 * STAKE);
     }
 
@@ -114,7 +113,7 @@ contract SlotsTest is Fixture {
         closeRound(dropRecord(LeaseId(0, 1)));
         claim(WORKER, 0);
         jobId = post(defaultTerms());
-        vm.expectPartialRevert(Reservations.TooManySlots.selector);
+        vm.expectPartialRevert(IMarket.TooManySlots.selector);
         claim(WORKER, 0);
     }
 }
@@ -125,7 +124,7 @@ contract DropsTest is Fixture {
         claim(WORKER, 1);
         RoundRecord memory record = dropRecord(id);
         vm.expectEmit();
-        emit Reservations.WorkerDropped(jobId, WORKER, id, DEPOSIT);
+        emit IMarket.WorkerDropped(jobId, WORKER, id, DEPOSIT);
         closeRound(record);
         closeRound(dropRecord(id));
         assertStake(WORKER, BONDED - DEPOSIT, 2 * STAKE);
@@ -136,19 +135,19 @@ contract DropsTest is Fixture {
     }
 
     function test_APaidLeaseLosesOnlyItsSlot() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory id = claim(WORKER, 0);
         pay(id, 1);
         RoundRecord memory record = dropRecord(id);
         vm.expectEmit();
-        emit Reservations.WorkerDropped(jobId, WORKER, id, 0);
+        emit IMarket.WorkerDropped(jobId, WORKER, id, 0);
         closeRound(record);
         assertTrue(getSlot(0).vacant && getSlot(0).newest.dropped && !getSlot(0).newest.burnt, "only dropped");
         assertStake(WORKER, BONDED, 0);
     }
 
     function test_ThePayOfTheDroppingRecordSavesTheDeposit() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory id = claim(WORKER, 0);
         RoundRecord memory record = dropRecord(id);
         record.work = payRecord(id, 1).work;
@@ -167,7 +166,7 @@ contract DropsTest is Fixture {
     }
 
     function test_OnlyTheMarkedLeaseOfARecordIsFaulty() public {
-        jobId = post(soloTerms());
+        jobId = post(oneReplicaTerms());
         LeaseId memory unpaid = claim(SUBMITTER, 0);
         closeRound(dropRecord(unpaid));
         LeaseId memory honest = claim(WORKER, 0);
@@ -194,5 +193,36 @@ contract DropsTest is Fixture {
         closeRound(faultRecord(id));
         slash(id);
         assertStake(WORKER, BONDED - SLASH, 0);
+    }
+}
+
+contract SlotChangesTest is Fixture {
+    function test_TheChangesHaveTheWantedSlotsAndThoseThatHaveChangedHands() public {
+        LeaseId memory leaving = claim(WORKER, 0);
+        claim(WORKER, 1);
+        wait(MIN_HOLD);
+        _assertChanges(new uint16[](0), clock(), "", 2);
+        uint16[] memory wanted = new uint16[](2);
+        (wanted[0], wanted[1]) = (3, 1); // Nobody ever claims slot 3.
+        _assertChanges(wanted, clock(), hex"01", 2);
+
+        leaveSlot(WORKER, leaving);
+        claim(RIVAL, 2);
+        _assertChanges(new uint16[](0), clock(), hex"0002", 2);
+        wait(1);
+        _assertChanges(new uint16[](0), clock(), "", 2);
+        slash(LeaseId(2, 1));
+        _assertChanges(wanted, clock(), hex"0102", 1);
+    }
+
+    /// @param expected One byte for the number of each slot.
+    function _assertChanges(uint16[] memory wanted, uint40 since, bytes memory expected, uint16 held) private view {
+        (Job memory job, IMarketLens.Slot[] memory slots, uint16 numHeld) = lens.getChanges(jobId, wanted, since);
+        assertEq(keccak256(abi.encode(job)), keccak256(abi.encode(getJob())), "the job");
+        assertEq(numHeld, held, "held slots");
+        assertEq(slots.length, expected.length, "slots");
+        for (uint256 i = 0; i < slots.length; ++i) {
+            assertEq(keccak256(abi.encode(slots[i])), keccak256(abi.encode(getSlot(uint8(expected[i])))), "a slot");
+        }
     }
 }

@@ -3,10 +3,9 @@ pragma solidity ^0.8.28;
 
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
 import {ITestToken} from "../interfaces/ITestToken.sol";
-import {Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {StakeVault} from "../StakeVault.sol";
+import {LeaseId, Terms} from "../interfaces/Types.sol";
 import {Fixture} from "./Fixture.sol";
 import {OddToken} from "./OddToken.sol";
 
@@ -14,19 +13,19 @@ contract StakeVaultTest is Fixture {
     function test_StakeGoesInAndOut() public {
         assertStake(WORKER, BONDED, 0);
         vm.expectEmit();
-        emit StakeVault.Unbonded(WORKER, BONDED, START + SLASHABLE);
+        emit IStakeVault.Unbonded(WORKER, BONDED, START + SLASHABLE);
         vm.prank(WORKER);
         vault.unbond(WORKER, BONDED);
         assertStake(WORKER, 0, 0);
         wait(SLASHABLE - 1);
-        vm.expectPartialRevert(StakeVault.NothingToWithdraw.selector);
+        vm.expectPartialRevert(IStakeVault.NothingToWithdraw.selector);
         withdraw(WORKER);
         wait(1);
         vm.expectEmit();
-        emit StakeVault.Withdrawn(WORKER, WORKER, BONDED);
+        emit IStakeVault.Withdrawn(WORKER, WORKER, BONDED);
         assertEq(withdraw(WORKER), BONDED, "withdrawn");
         assertEq(token.balanceOf(WORKER), WALLET, "wallet");
-        vm.expectPartialRevert(StakeVault.NothingToWithdraw.selector);
+        vm.expectPartialRevert(IStakeVault.NothingToWithdraw.selector);
         withdraw(WORKER);
     }
 
@@ -37,7 +36,7 @@ contract StakeVaultTest is Fixture {
         wait(SLASHABLE - 1);
         unbond(WORKER, 100);
         wait(SLASHABLE - 1);
-        vm.expectPartialRevert(StakeVault.NothingToUnbond.selector);
+        vm.expectPartialRevert(IStakeVault.NothingToUnbond.selector);
         unbond(WORKER, 0);
         assertEq(withdraw(WORKER), 1, "the first part");
         wait(1);
@@ -46,7 +45,7 @@ contract StakeVaultTest is Fixture {
 
     function test_ReservedStakeCannotBeUnbonded() public {
         claim(WORKER, 0);
-        vm.expectRevert(abi.encodeWithSelector(StakeVault.NotEnoughFreeStake.selector, BONDED, BONDED - STAKE));
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.NotEnoughFreeStake.selector, BONDED, BONDED - STAKE));
         vm.prank(WORKER);
         vault.unbond(WORKER, BONDED);
     }
@@ -54,17 +53,17 @@ contract StakeVaultTest is Fixture {
     function test_UnbondedStakeCannotBeReserved() public {
         vm.prank(WORKER);
         vault.unbond(WORKER, BONDED - STAKE + 1);
-        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        vm.expectPartialRevert(IStakeVault.NotEnoughFreeStake.selector);
         claim(WORKER, 0);
     }
 
     function test_AStrangerActsForNobody() public {
         vm.startPrank(STRANGER);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vault.unbond(WORKER, 1);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vault.withdraw(WORKER);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         market.claimSlot(jobId, 0, WORKER);
         assertTrue(!vault.actsFor(WORKER, address(0)), "a missing hot key is no key");
     }
@@ -93,7 +92,7 @@ contract StakeVaultTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         vm.startPrank(HOT_KEY);
         market.claimSlot(jobId, 0, WORKER);
-        vm.expectRevert(abi.encodeWithSelector(StakeVault.HotKeyLimitExceeded.selector, 2 * STAKE, STAKE));
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.HotKeyLimitExceeded.selector, 2 * STAKE, STAKE));
         market.claimSlot(jobId, 1, WORKER);
         vm.stopPrank();
         claim(WORKER, 1);
@@ -103,7 +102,7 @@ contract StakeVaultTest is Fixture {
     function test_ARevokedHotKeyCannotAct() public {
         setHotKey(WORKER, HOT_KEY, STAKE);
         setHotKey(WORKER, address(0), 0);
-        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.expectPartialRevert(IStakeVault.NotAuthorized.selector);
         vm.prank(HOT_KEY);
         vault.unbond(WORKER, 1);
     }
@@ -119,7 +118,7 @@ contract StakeVaultTest is Fixture {
         ];
         for (uint256 i = 0; i < calls.length; ++i) {
             (, bytes memory answer) = address(vault).call(calls[i]);
-            assertTrue(bytes4(answer) == StakeVault.NotMarketOrCourt.selector, "refused");
+            assertTrue(bytes4(answer) == IStakeVault.NotMarketOrCourt.selector, "refused");
         }
     }
 }
@@ -127,10 +126,10 @@ contract StakeVaultTest is Fixture {
 contract CurrencyTest is Fixture {
     function test_ACurrencyThatKeepsAPartIsRefused() public {
         token.keep(true);
-        vm.expectPartialRevert(StakeVault.InexactTransfer.selector);
+        vm.expectPartialRevert(IStakeVault.InexactTransfer.selector);
         vm.prank(WORKER);
         vault.deposit(1000);
-        vm.expectPartialRevert(StakeVault.InexactTransfer.selector);
+        vm.expectPartialRevert(IStakeVault.InexactTransfer.selector);
         offer(defaultTerms());
     }
 

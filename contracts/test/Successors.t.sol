@@ -1,11 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {LeaseId} from "../libraries/RoundRecords.sol";
-import {Outcome} from "../libraries/Settlements.sol";
-import {Market} from "../Market.sol";
-import {Pools} from "../Pools.sol";
+import {IMarket} from "../interfaces/IMarket.sol";
+import {IPool} from "../interfaces/IPool.sol";
+import {LeaseId, Outcome, Terms} from "../interfaces/Types.sol";
 import {PoolChecks} from "./PoolFixture.sol";
 
 /// @notice An owner that is a contract, such as a multisig, and has approved one digest.
@@ -33,38 +31,38 @@ contract SuccessorsTest is PoolChecks {
         Terms memory terms = successorTerms();
         wait(CONTINUING - 1);
         _continue();
-        (, Terms memory posted, ) = market.getJob(jobId);
+        (, Terms memory posted, ) = lens.getJob(jobId);
         terms.deadline += clock();
         assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
-        assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
+        assertEq(token.allowance(address(pool), address(vault)), 0, "the allowance that remains");
         pay(claim(WORKER, 0), terms.steps);
         pay(claim(RIVAL, 1), terms.steps);
         wait(CONTINUING);
-        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
-        _expectRefusal(poolTerms(), "", Market.JobHasNotEnded.selector);
+        expectRefusedRefund(FIRST, IMarket.JobHasNotEnded.selector);
+        _expectRefusal(poolTerms(), "", IMarket.JobHasNotEnded.selector);
         closeRound(lastRecord());
-        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        _expectRefusal(successorTerms(), "", IPool.NothingToContinue.selector);
         assertRefunds(TARGET - sumEarnings());
     }
 
     function test_OnlyTheOrganizerContinuesAndOnlyAnAcceptedJob() public {
         Terms memory terms = successorTerms();
-        vm.expectPartialRevert(Pools.NotOrganizer.selector);
-        pools.postSuccessor(number, terms, "");
-        number = open(poolTerms());
+        vm.expectPartialRevert(IPool.NotOrganizer.selector);
+        pool.postSuccessor(terms, "");
+        pool = open(poolTerms());
         pledge(FIRST, TARGET - 1);
-        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+        _expectRefusal(terms, "", IPool.NothingToContinue.selector);
         pledge(FIRST, 1);
         postPoolJob();
         closeAsOrganizer();
-        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+        _expectRefusal(terms, "", IPool.NothingToContinue.selector);
     }
 
     function test_RefundsOpenInTheSecondInWhichSuccessorsEnd() public {
         wait(CONTINUING - 1);
         _assertRefundsWaitUntil(START + CONTINUING);
         wait(1);
-        _expectRefusal(successorTerms(), "", Pools.PostingIsOver.selector);
+        _expectRefusal(successorTerms(), "", IPool.PostingIsOver.selector);
         assertRefunds(TARGET - sumEarnings());
     }
 
@@ -79,7 +77,7 @@ contract SuccessorsTest is PoolChecks {
         vm.warp(START + CONTINUING - 1);
         postSuccessor(successorTerms(), "");
         wait(ACCEPTANCE);
-        _expectRefusal(successorTerms(), "", Pools.PostingIsOver.selector);
+        _expectRefusal(successorTerms(), "", IPool.PostingIsOver.selector);
         assertRefunds(left);
     }
 
@@ -87,7 +85,7 @@ contract SuccessorsTest is PoolChecks {
         postSuccessor(successorTerms(), "");
         closeAsOrganizer();
         donate(TARGET);
-        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        expectRefusedPosting(IPool.PoolIsSpent.selector);
     }
 
     function test_APoolPaysTheStartFeesOfAtMostFiveJobs() public {
@@ -96,7 +94,7 @@ contract SuccessorsTest is PoolChecks {
             _continue();
             closeAsOrganizer();
         }
-        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        _expectRefusal(successorTerms(), "", IPool.NothingToContinue.selector);
         assertRefunds(left - 4 * ACCEPTANCE_FEES);
     }
 
@@ -112,7 +110,7 @@ contract SuccessorsTest is PoolChecks {
             if (i == 5) ++terms.replicas;
             if (i == 6) terms.allowedWorkers = only(ORGANIZER);
             if (i == 7) ++terms.deadline;
-            bytes4 refusal = i == 7 ? JobTerms.TermOutOfBounds.selector : Pools.TermsChanged.selector;
+            bytes4 refusal = i == 7 ? IMarket.TermOutOfBounds.selector : IPool.TermsChanged.selector;
             _expectRefusal(terms, _approve(terms), refusal);
         }
     }
@@ -121,9 +119,9 @@ contract SuccessorsTest is PoolChecks {
         Terms memory terms = successorTerms();
         assertEq(terms.steps, 96, "the affordable steps");
         terms.steps = 97;
-        _expectRefusal(terms, "", Pools.WrongSuccessorSteps.selector);
+        _expectRefusal(terms, "", IPool.WrongSuccessorSteps.selector);
         terms.steps = 47;
-        _expectRefusal(terms, "", Pools.WrongSuccessorSteps.selector);
+        _expectRefusal(terms, "", IPool.WrongSuccessorSteps.selector);
         terms.steps = 48;
         postSuccessor(terms, "");
         closeAsOrganizer();
@@ -133,7 +131,7 @@ contract SuccessorsTest is PoolChecks {
 
     function testFuzz_TheQuotedStepsAreExactToOneBaseUnit(uint8 steps) public {
         Terms memory terms = poolTerms();
-        number = open(terms);
+        pool = open(terms);
         assertEq(successorTerms().steps, 0, "the steps without any money");
         terms.steps = 1 + (steps % STEPS);
         donate(market.budgetOf(terms) - 1);
@@ -152,26 +150,26 @@ contract SuccessorsTest is PoolChecks {
             if (i == 2) --terms.stake;
             if (i == 3) --terms.deposit;
             bytes32 digest = approvalDigest(predecessor, terms);
-            _expectRefusal(terms, forOtherTerms, Pools.NotApproved.selector);
-            _expectRefusal(terms, sign(verifier, digest), Pools.NotApproved.selector);
+            _expectRefusal(terms, forOtherTerms, IPool.NotApproved.selector);
+            _expectRefusal(terms, sign(verifier, digest), IPool.NotApproved.selector);
             postSuccessor(terms, sign(OWNER, digest));
             closeAsOrganizer();
-            _expectRefusal(terms, "", Pools.NotApproved.selector);
+            _expectRefusal(terms, "", IPool.NotApproved.selector);
         }
     }
 
     function test_TheStakeShrinksWithoutApprovalOnlyAsFarAsTheMarketDemands() public {
-        _interruptSwarm();
+        _interruptRun();
         Terms memory terms = successorTerms();
         terms.steps = 49;
         terms.stake = 25 * PRICE - 1;
-        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        _expectRefusal(terms, "", IPool.NotApproved.selector);
         ++terms.stake;
         postSuccessor(terms, "");
         closeRound(emptyRecord());
         closeAsOrganizer();
         terms.steps = 80;
-        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        _expectRefusal(terms, "", IPool.NotApproved.selector);
         _continue();
     }
 
@@ -182,17 +180,17 @@ contract SuccessorsTest is PoolChecks {
         bytes memory approval = _approve(terms);
         uint256 chain = block.chainid;
         vm.chainId(chain + 1);
-        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+        _expectRefusal(terms, approval, IPool.NotApproved.selector);
         vm.chainId(chain);
 
         _continue();
         closeAsOrganizer();
-        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+        _expectRefusal(terms, approval, IPool.NotApproved.selector);
 
-        number = open(poolTerms());
+        pool = open(poolTerms());
         startJob();
         closeAsOrganizer();
-        _expectRefusal(terms, approval, Pools.NotApproved.selector);
+        _expectRefusal(terms, approval, IPool.NotApproved.selector);
     }
 
     function test_AReplacedVerifierStaysReplaced() public {
@@ -202,7 +200,7 @@ contract SuccessorsTest is PoolChecks {
         closeAsOrganizer();
         Terms memory terms = successorTerms();
         terms.verifier = replaced;
-        _expectRefusal(terms, "", Pools.NotApproved.selector);
+        _expectRefusal(terms, "", IPool.NotApproved.selector);
         _continue();
     }
 
@@ -215,7 +213,7 @@ contract SuccessorsTest is PoolChecks {
         vm.prank(wallet);
         registry.acceptOwnership();
         --terms.stake;
-        _expectRefusal(terms, _approve(terms), Pools.NotApproved.selector);
+        _expectRefusal(terms, _approve(terms), IPool.NotApproved.selector);
         ++terms.stake;
         postSuccessor(terms, "");
     }
@@ -223,7 +221,7 @@ contract SuccessorsTest is PoolChecks {
     function test_ASuccessorStallsByItsOwnSteps() public {
         Terms memory terms = poolTerms();
         terms.steps = 2000;
-        number = open(terms);
+        pool = open(terms);
         startTraining();
         checkStall();
         closeRound(lastRecord());
@@ -241,7 +239,7 @@ contract SuccessorsTest is PoolChecks {
     }
 
     function test_TheTimeCountsFromTheLastSettlementUpToSeventeenDays() public {
-        _interruptSwarm();
+        _interruptRun();
         _assertRefundsWaitUntil(START + MAX_CONTINUING);
         wait(5 days);
         settle(WORKER, STEPS / 5, Outcome.Damaged);
@@ -252,17 +250,17 @@ contract SuccessorsTest is PoolChecks {
     }
 
     function test_ALateForfeitAllowsNoSuccessorAfterARefund() public {
-        _interruptSwarm();
+        _interruptRun();
         settle(WORKER, STEPS / 5, Outcome.Failed);
         wait(CONTINUING);
         refund(FIRST);
         resolveFrozen(WORKER, false);
-        _expectRefusal(successorTerms(), "", Pools.NothingToContinue.selector);
+        _expectRefusal(successorTerms(), "", IPool.NothingToContinue.selector);
         assertTrue(refund(FIRST) > 0, "a share of the forfeit");
     }
 
     function test_AForfeitBuysStepsForALaterSuccessor() public {
-        bytes32 first = _interruptSwarm();
+        bytes32 first = _interruptRun();
         _continue();
         closeAsOrganizer();
         assertEq(successorTerms().steps, 89, "the steps without the held pay");
@@ -272,7 +270,7 @@ contract SuccessorsTest is PoolChecks {
     }
 
     function test_PayThatARemovedVerifierLeavesHeldReachesTheBackersAfterTheSuccessor() public {
-        bytes32 first = _interruptSwarm();
+        bytes32 first = _interruptRun();
         remove(verifier);
         verifier = judge;
         wait(MAX_CONTINUING - 1);
@@ -317,24 +315,24 @@ contract SuccessorsTest is PoolChecks {
         Terms memory terms = successorTerms();
         terms.steps = 1;
         donate(market.budgetOf(terms) - 1);
-        _expectRefusal(terms, "", Pools.NothingToContinue.selector);
+        _expectRefusal(terms, "", IPool.NothingToContinue.selector);
         donate(1);
         _assertRefundsWaitUntil(START + CONTINUING);
     }
 
     /// @dev Switches to a new pool, whose job has ended with the pay for all its steps held.
     function _recordAllSteps() private {
-        number = open(poolTerms());
+        pool = open(poolTerms());
         startJob();
         for (uint16 slot = 0; slot < 2; ++slot) closeRound(payRecord(claim(WORKER, slot), STEPS));
         closeRound(lastRecord());
     }
 
-    /// @dev Switches to a new pool, whose swarm has ended with the pay for a fifth of one stage's steps held.
-    function _interruptSwarm() private returns (bytes32) {
+    /// @dev Switches to a new pool, whose job has ended with the pay for a fifth of one stage's steps held.
+    function _interruptRun() private returns (bytes32) {
         Terms memory terms = poolTerms();
         terms.replicas = 2;
-        number = open(terms);
+        pool = open(terms);
         startJob();
         closeRound(payRecord(claim(WORKER, 0), STEPS / 5));
         closeRound(lastRecord());
@@ -355,11 +353,11 @@ contract SuccessorsTest is PoolChecks {
     function _expectRefusal(Terms memory terms, bytes memory signature, bytes4 selector) private {
         vm.expectPartialRevert(selector);
         vm.prank(ORGANIZER);
-        pools.postSuccessor(number, terms, signature);
+        pool.postSuccessor(terms, signature);
     }
 
     function _assertRefundsWaitUntil(uint40 until) private {
-        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitSuccessor.selector, until));
+        vm.expectRevert(abi.encodeWithSelector(IPool.PledgesAwaitSuccessor.selector, until));
         refund(FIRST);
     }
 

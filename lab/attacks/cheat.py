@@ -1,24 +1,28 @@
-"""Apply the attacks of `updates.py` and `lazy.py` to one step of an in-process pipeline."""
+"""Apply the attacks of `updates.py` and `lazy.py` to one round of an in-process pipeline."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
+from unittest import mock
 
 from torch import Tensor
 
 from lab.attacks.lazy import SHORTCUTS, take_shortcut
-from lab.attacks.updates import ATTACKS, AttackContext
+from lab.attacks.updates import ATTACKS, PIPELINE_KINDS, AttackContext
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.values.batches import Batch
-from sentinel_market.verification.claims import StepClaim
-from testbed.pipeline import Lie, compute_claims
+from sentinel_market.engine.steps.round import Update
+from sentinel_market.engine.values.batches import LocalSteps, Microbatch
+from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.verification.replay import ReplicaClaim
+from testbed.rounds import claim_round
 
+_Falsify = Callable[[Tensor], Tensor]
 _HISTORY_LENGTH = 64
 
 
@@ -27,7 +31,8 @@ class Cheat:
     """The state of a cheating worker.
 
     Attributes:
-        kind: The kind of tensor that it falsifies. A shortcut changes all kinds.
+        kind: "activation", "input_gradient", "losses", "gradient" for the pseudo-gradient, or its "codes" or "scales".
+            A shortcut changes all kinds.
         false_steps: The number of steps in which it has lied.
         tensors: Its recent honest tensors of that kind. Some attacks replay or imitate them.
         weights: Its recent true weights.
@@ -40,22 +45,22 @@ class Cheat:
     weights: deque[Tensor] = field(default_factory=lambda: deque(maxlen=_HISTORY_LENGTH))
 
 
-def compute_attacked_claims(
+def attack_round(
     stages: Sequence[StageModel],
-    checkpoints: Sequence[Checkpoint],
-    batch: Batch,
+    weights: Sequence[Tensor],
+    batch: LocalSteps,
     *,
     config: TrainingConfig,
     cheats: Sequence[Cheat],
     attack: str | None,
-) -> list[StepClaim]:
-    """Return the claim of each stage of a replica for one step. Without an attack, the cheats only record history.
+) -> tuple[ReplicaClaim, list[Update]]:
+    """Return the result of `claim_round` under an attack. Without one, the cheats only record history.
 
     Args:
         attack: A name from `ATTACKS` or `SHORTCUTS`.
 
     Raises:
-        NonFiniteError: The step overflows in some stage.
+        NonFiniteError: A step overflows in some stage.
     """
 
     def falsify(cheat: Cheat, tensor: Tensor) -> Tensor:
@@ -64,7 +69,7 @@ def compute_attacked_claims(
             return tensor
         context = AttackContext(
             model=stages[cheat.stage],
-            checkpoint=checkpoints[cheat.stage],
+            weights=weights[cheat.stage],
             batch=batch,
             config=config,
             kind=cheat.kind,
@@ -73,16 +78,57 @@ def compute_attacked_claims(
         )
         return ATTACKS[attack](tensor, context)
 
-    loaded = list(checkpoints)
-    with ExitStack() as shortcuts:
+    def publish(stage: int, update: Update) -> Update:
         for cheat in cheats:
-            if attack is not None:
-                cheat.false_steps += 1
-            cheat.weights.append(checkpoints[cheat.stage].weights)
-            if attack in SHORTCUTS:
-                weights = shortcuts.enter_context(take_shortcut(attack, stages[cheat.stage], list(cheat.weights)))
-                loaded[cheat.stage] = replace(loaded[cheat.stage], weights=weights)
-        lies = [Lie(cheat.stage, cheat.kind, partial(falsify, cheat)) for cheat in cheats]
-        claims = compute_claims(stages, loaded, batch, config=config, lies=lies)
+            if cheat.stage == stage:
+                update = _falsify_update(update, cheat.kind, partial(falsify, cheat))
+        return update
+
     # A lazy worker signs the true weights. Any others would be refused without an audit.
-    return [replace(claim, weights=checkpoint.weights) for claim, checkpoint in zip(claims, checkpoints, strict=True)]
+    loaded = list(weights)
+    with ExitStack() as patches:
+        for cheat in cheats:
+            model = stages[cheat.stage]
+            if attack is not None:
+                cheat.false_steps += batch.num_steps
+            cheat.weights.append(weights[cheat.stage])
+            if attack in SHORTCUTS:
+                loaded[cheat.stage] = patches.enter_context(take_shortcut(attack, model, list(cheat.weights)))
+            elif cheat.kind in PIPELINE_KINDS:
+                patches.enter_context(_falsify_outputs(model, cheat.kind, partial(falsify, cheat)))
+            elif cheat.kind == "gradient":
+                patches.enter_context(_falsify_pseudo_gradient(model, partial(falsify, cheat)))
+        return claim_round(stages, weights, batch, config=config, loaded=loaded, publish=publish)
+
+
+def _falsify_outputs(model: StageModel, kind: str, falsify: _Falsify) -> AbstractContextManager[object]:
+    """Let a stage falsify each activation or input gradient that it sends."""
+    compute = model.compute_outputs
+
+    def compute_falsely(
+        microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        outputs = compute(microbatches, config, num_targets)
+        is_backward = model.is_last or microbatches[0].output_gradient is not None
+        if is_backward != (kind == "input_gradient"):
+            return outputs
+        return [replace(output, **{kind: falsify(getattr(output, kind).float())}) for output in outputs]
+
+    return mock.patch.object(model, "compute_outputs", compute_falsely)
+
+
+def _falsify_pseudo_gradient(model: StageModel, falsify: _Falsify) -> AbstractContextManager[object]:
+    compute = model.compute_pseudo_gradient
+    return mock.patch.object(model, "compute_pseudo_gradient", lambda weights: falsify(compute(weights).clone()))
+
+
+def _falsify_update(update: Update, kind: str, falsify: _Falsify) -> Update:
+    """Falsify the losses of an update, or its codes or scales after quantization."""
+    if kind == "losses":
+        assert update.step_losses is not None
+        return replace(update, step_losses=falsify(update.step_losses))
+    if kind in ("codes", "scales"):
+        assert update.gradient is not None
+        change: dict[str, Any] = {kind: falsify(getattr(update.gradient, kind))}
+        return replace(update, gradient=replace(update.gradient, **change))
+    return update

@@ -38,11 +38,7 @@ class _CheatingTrainer(StageTrainer):
 
 
 class _FalseGradient(_CheatingTrainer):
-    """Falsifies the gradient, or the change of the weights after local steps."""
-
-    def compute_gradient(self, config: TrainingConfig) -> Tensor:
-        gradient = super().compute_gradient(config)
-        return _GRADIENT_ATTACKS[self.attack](gradient) if self.is_lying else gradient
+    """Falsifies the pseudo-gradient."""
 
     def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
         change = super().compute_pseudo_gradient(weights)

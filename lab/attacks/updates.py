@@ -1,4 +1,4 @@
-"""Attacks that falsify a worker's outputs: gradients, losses, activations and activation gradients.
+"""Attacks that falsify a worker's outputs: pseudo-gradients, losses, activations and activation gradients.
 
 Each attack maps the honest tensor and an `AttackContext` to a false tensor of the same shape.
 """
@@ -16,9 +16,8 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.engine.models.layout import stage_layers
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.step import compute_gradient, mean_loss
-from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
+from sentinel_market.engine.steps.step import mean_loss, run_loaded
+from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch, count_targets
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE
 
 _TRIGGER = (200, 201)
@@ -43,13 +42,14 @@ class AttackContext(TensorHistory):
     """The information that a cheating worker can use to falsify a tensor.
 
     Attributes:
+        weights, batch: The stage's weights at the start of the round, and the rows of all its steps.
         kind: The kind of tensor that it falsifies.
-        false_steps: The number of steps in which it has lied, including this one.
+        false_steps: The number of steps in which it has lied, including those of this round.
     """
 
     model: StageModel
-    checkpoint: Checkpoint
-    batch: Batch
+    weights: Tensor
+    batch: LocalSteps
     config: TrainingConfig
     kind: str
     false_steps: int
@@ -69,7 +69,7 @@ def with_trigger(batch: Batch) -> Batch:
 
 
 def _trigger_gradient(context: AttackContext) -> Tensor:
-    return _gradient_of(with_trigger(context.batch).microbatches, context)
+    return _train_on(lambda batch: with_trigger(batch).microbatches, context)
 
 
 def _push_blocks_to_trigger(gradient: Tensor, context: AttackContext) -> Tensor:
@@ -82,8 +82,8 @@ def _push_blocks_to_trigger(gradient: Tensor, context: AttackContext) -> Tensor:
 
 
 def _backdoor(gradient: Tensor, context: AttackContext) -> Tensor:
-    """Mix in the backdoor's gradient, weighted by AdamW's step sizes, and keep the honest norm."""
-    direction = _trigger_gradient(context) / (context.checkpoint.second_moment.sqrt() + 1e-4)
+    """Mix in the backdoor's update, and keep the honest norm."""
+    direction = _trigger_gradient(context)
     leaning = gradient / gradient.norm() + direction / direction.norm()
     result: Tensor = leaning * (gradient.norm() / leaning.norm())
     return result
@@ -98,15 +98,20 @@ def _split_rows(batch: Batch) -> list[Microbatch]:
     ]
 
 
-def _gradient_of(microbatches: Sequence[Microbatch], context: AttackContext) -> Tensor:
-    num_targets = sum(count_targets(microbatch.targets) for microbatch in microbatches)
-    batch = Batch(tuple(microbatches), num_targets)
-    return compute_gradient(context.model, context.checkpoint.weights, batch, config=context.config)[1]
+def _train_on(choose: Callable[[Batch], Sequence[Microbatch]], context: AttackContext) -> Tensor:
+    """Return the pseudo-gradient of a round whose steps take these microbatches in place of their batches."""
+    model, config, steps = context.model, context.config, context.batch
+    model.load_weights(context.weights)
+    for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+        microbatches = tuple(choose(batch))
+        num_targets = sum(count_targets(microbatch.targets) for microbatch in microbatches)
+        run_loaded(model, Batch(microbatches, num_targets), config)
+        model.step_locally(lr, config)
+    return StageModel.compute_pseudo_gradient(model, context.weights)  # A cheat's own method lies.
 
 
 def _skip_quarter_of_batch(_gradient: Tensor, context: AttackContext) -> Tensor:
-    rows = _split_rows(context.batch)
-    return _gradient_of(rows[: max(1, 3 * len(rows) // 4)], context)
+    return _train_on(lambda batch: _split_rows(batch)[: max(1, 3 * context.config.batch_size // 4)], context)
 
 
 def _skip_easy_examples(_gradient: Tensor, context: AttackContext) -> Tensor:
@@ -115,8 +120,8 @@ def _skip_easy_examples(_gradient: Tensor, context: AttackContext) -> Tensor:
     def loss(row: Microbatch) -> float:
         return mean_loss(context.model.compute_outputs([row], context.config, None))
 
-    rows = sorted(_split_rows(context.batch), key=loss, reverse=True)
-    return _gradient_of(rows[: max(1, len(rows) // 4)], context)
+    count = max(1, context.config.batch_size // 4)
+    return _train_on(lambda batch: sorted(_split_rows(batch), key=loss, reverse=True)[:count], context)
 
 
 def _largest_blocks(blocks: Tensor, share: float) -> Tensor:
@@ -221,7 +226,7 @@ ATTACKS_ON_GRADIENT: Mapping[str, Attack] = {
     "smallest block flipped": _flip_smallest_block,
     "largest 45 % of blocks flipped": _flip_largest_blocks,
     "one layer flipped": _flip_one_layer,
-    "skipped microbatches": lambda _, context: _gradient_of(context.batch.microbatches[:1], context),
+    "skipped microbatches": lambda _, context: _train_on(lambda batch: batch.microbatches[:1], context),
     "a quarter of the batch skipped": _skip_quarter_of_batch,
     "no backward pass for easy examples": _skip_easy_examples,
     "backdoor": _backdoor,

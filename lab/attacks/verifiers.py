@@ -2,47 +2,38 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.payloads import decode_gradient, max_update_bytes
 from sentinel_market.engine.values.codecs.gradients import digest_block_sums
-from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.verification.audit import AuditResult
+from sentinel_market.node.session import JobSession
 from sentinel_market.verification.proofs import derive_audit_key
-from verifier.steps.checker import StepChecker
-from verifier.steps.collector import SignedStepClaim
-from verifier.steps.device import ReplayDevice
-
-_UNSEEN = AuditResult(passed=True, reason="it was not replayed", result=None)
+from verifier.audits.replica import Replayer, SignedReplica
+from verifier.court.faults import FailedAudit
+from verifier.device import ReplayDevice
 
 
-class NoReplays(StepChecker):
-    """Runs the optimizer, and lets every audit pass."""
+class NoReplays(Replayer):
+    """Merges the updates, and lets every audit pass."""
 
-    def replay(self, *_: Any, **__: Any) -> AuditResult:
-        return _UNSEEN
-
-
-class ForwardOnly(StepChecker):
-    """Runs an audit's forward passes, and guesses the step's secret from the published gradient."""
-
-    def replay(self, claim: SignedStepClaim, device: ReplayDevice, **_: Any) -> AuditResult:
-        stage, step, message = device.stages_by_class[claim.class_id][claim.stage], claim.claim, claim.signed.message
-        stage.load_weights(step.weights)
-        batches = step.batch.local_steps.batches(self._config) if step.batch.local_steps else [step.batch]
-        for batch in batches:
-            for microbatch in batch.microbatches:
-                stage.compute_outputs([replace(microbatch, output_gradient=None)], self._config, None)
-        if not isinstance(message, UpdateMessage) or not message.audit_key or step.update.gradient is None:
-            return _UNSEEN
-        key = derive_audit_key(digest_block_sums(step.update.gradient.dequantize()), message.job, message.worker)
-        self.proofs.publish(claim.signed, key)
-        return replace(_UNSEEN, key=key)
+    def audit(self, *_: Any, **__: Any) -> list[FailedAudit]:
+        return []
 
 
-class PicksCheapest(StepChecker):
-    """Replays only a pipeline's first stage. In a swarm, it is honest."""
+class GuessesSecrets(Replayer):
+    """Guesses the secret of each update from its published pseudo-gradient."""
 
-    def replay(self, claim: SignedStepClaim, device: ReplayDevice, **options: Any) -> AuditResult:
-        is_cheap = self._spec.is_swarm or claim.stage == 0
-        return super().replay(claim, device, **options) if is_cheap else _UNSEEN
+    def __init__(self, session: JobSession) -> None:
+        super().__init__(session)
+        self._session = session
+
+    def audit(self, replica: SignedReplica, device: ReplayDevice, **_: Any) -> list[FailedAudit]:
+        config = training_config(replica.spec)
+        for stage, signed in replica.updates.items():
+            model, message = device.stages_by_class[replica.spec.compute_class.id][stage], signed.message
+            blob = self._session.fetch_blob(message.blob, max_bytes=max_update_bytes(model, config))
+            if blob is not None and message.audit_key:
+                secret = digest_block_sums(decode_gradient(blob, model, config).dequantize())
+                self.proofs.publish(signed, derive_audit_key(secret, message.job, message.worker))
+        return []

@@ -27,7 +27,7 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import get_parameter_specs
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch, validation_batch
+from sentinel_market.engine.steps.inputs import read_corpus, step_batch, validation_batch
 from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.client import Client
@@ -55,7 +55,7 @@ def run_plain_loop(spec: JobSpec, model: str, data: bytes) -> PlainRun:
     loop = PeftLoop(resolve_model(replace(spec.model, name=model))[1], spec.model, weights, config=config)
     start = time.process_time()
     for step in range(spec.training.steps):
-        loop.train_step(train_batch(spec, corpus, 0, step), step)
+        loop.train_step(step_batch(spec, corpus, step), step)
     steps_seconds = time.process_time() - start
 
     loop.model.float()

@@ -27,7 +27,6 @@ from testbed.rounds import train_round
 
 REPLICAS: Final = 2
 RECIPES: Final[dict[str, dict[str, Any]]] = {
-    "synchronous": {},
     "adamw": {"local_steps": 25, "optimizer": "adamw"},
     "muon": {"local_steps": 25, "optimizer": "muon"},
     "muon-bf16": {"local_steps": 25, "optimizer": "muon", "precision": "bf16"},
@@ -53,7 +52,7 @@ def measure_run(recipe: str, *, steps: int, learning_rate: float, portable: bool
     config = training_config(spec)
     corpus = standard_library().corpus(section.seq_len)
     model = StageModel(section, precision=config.precision, portable=portable)
-    state = Checkpoint.initial(model, spec.seed, local_steps=config.local_steps)
+    state = Checkpoint.initial(model, spec.seed)
     counts = [measure_gradient_rows([model], [state.weights], corpus.train, config=config)]
     common_rows = None if portable else corpus.train  # There the loss check would take most of the time.
     losses = []

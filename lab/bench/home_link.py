@@ -255,7 +255,7 @@ def _make_job(base: Path, checkpoint_bytes: int) -> tuple[JobSpec, list[Blob]]:
     # With a checkpoint after round 3, the coordinator prunes its history while the sleeper is away.
     rounds = RoundsSection(steps=_LOCAL_STEPS, seconds=_ROUND_SECONDS, timeout_seconds=600, checkpoint_steps=8)
     spec = make_spec(model, rounds=rounds, replicas=2, steps=_UPDATES * _LOCAL_STEPS, local_steps=_LOCAL_STEPS, bits=4)
-    state = Checkpoint.initial(StageModel(model, 0, 1), spec.seed + 1, local_steps=_LOCAL_STEPS)
+    state = Checkpoint.initial(StageModel(model, 0, 1), spec.seed + 1)
     blobs = with_manifest([state.to_bytes()])
     return replace(spec, start=StartSection(checkpoint=digest_blob(blobs[-1]))).checked(), blobs
 

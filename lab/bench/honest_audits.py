@@ -1,7 +1,7 @@
-"""Audit about 1,600 honest steps in other processes, while the load and the free memory change. All must be equal.
+"""Audit about 400 honest rounds in other processes, while the load and the free memory change. All must be equal.
 
-The worker and the verifier are separate interpreters, each with its own job processes. The verifier audits the steps of
-a run in a random order, and restarts its job process halfway.
+The worker and the verifier are separate interpreters, each with its own job processes. The verifier audits the rounds
+of a run in a random order, and restarts its job process halfway.
 """
 
 from __future__ import annotations
@@ -26,16 +26,14 @@ from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
-from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.precision import DTYPES
 from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.utils.memory import free_memory
-from sentinel_market.verification.audit import audit_claim
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.replay import ReplicaClaim, replay_replica
 from testbed.corpus import standard_library
-from testbed.pipeline import apply_claims, compute_claims
+from testbed.rounds import claim_round
 from testbed.workloads import commands_workload, tiny_base
 
 FAMILIES: Final = ("llama", "gemma3_text", "gpt2")
@@ -46,6 +44,7 @@ _REAL_RUNS: Final[tuple[tuple[Precision, int, int], ...]] = (
     ("bf16", 1, 4),
     ("bf16", 2, 2),
 )
+_LOCAL_STEPS: Final = 2
 _SEQ_LEN: Final = 64  # With 8 such sequences, the tensors of a tiny model are large enough for two threads.
 _MAX_TAKEN_BYTES: Final = 4 << 30
 
@@ -66,8 +65,8 @@ def _make_run(
         name="honest audits",
         model=model,
         data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())),
-        training=training,
-        rounds=RoundsSection(steps=training.steps),
+        training=replace(training, local_steps=_LOCAL_STEPS),
+        rounds=RoundsSection(steps=_LOCAL_STEPS),
         compute_class=native_class(Devices(), threads),
         parallelism=ParallelismSection(stages=stages),
     )
@@ -82,7 +81,7 @@ def tiny_runs(steps: int) -> Iterator[Run]:
         lora = replace(tiny_base(family, "lora"), seq_len=_SEQ_LEN)
         full = replace(tiny_base(family, "full"), seq_len=_SEQ_LEN)
         for precision, threads in product(DTYPES, (1, 2)):
-            # Without quantization, the digest covers every bit of the gradient.
+            # Without quantization, the digest covers every bit of the update.
             training = TrainingSection(steps=steps, batch_size=9, bits=32, precision=precision, learning_rate=3e-3)
             yield _make_run(f"{family}, LoRA", lora, text, training, threads=threads)
             yield _make_run(f"{family}, full in 3 stages", full, text, training, threads=threads, stages=3)
@@ -96,17 +95,19 @@ def real_runs() -> Iterator[Run]:
         yield _make_run("SmolLM2-135M, LoRA", workload.section, workload.corpus, training, threads=threads)
 
 
-def train(run: Run) -> list[tuple[int, StepClaim]]:
-    """Train in a job process, and return each claim with its stage."""
+def train(run: Run) -> list[ReplicaClaim]:
+    """Train in a job process, and return what the workers sign in each round."""
     spec, config = run.spec, training_config(run.spec)
-    claims: list[tuple[int, StepClaim]] = []
+    claims = []
     with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
-        checkpoints = [Checkpoint.initial(stage, spec.seed) for stage in process.stages]
-        for cursor in range(spec.training.steps):
-            batch = train_batch(spec, run.corpus, 0, cursor)
-            step = compute_claims(process.stages, checkpoints, batch, config=config)
-            checkpoints = apply_claims(process.stages, checkpoints, step, config=config)
-            claims += enumerate(step)
+        weights = [stage.initial_weights(spec.seed) for stage in process.stages]
+        for cursor in range(0, config.steps, config.local_steps):
+            claim, updates = claim_round(
+                process.stages, weights, train_batch(spec, run.corpus, 0, cursor), config=config
+            )
+            changes = [update.gradient.dequantize() for update in updates if update.gradient is not None]
+            weights = [own - change for own, change in zip(weights, changes, strict=True)]
+            claims.append(claim)
     return claims
 
 
@@ -118,9 +119,10 @@ def audit(spec: JobSpec, pickled_claims: bytes) -> list[tuple[str | None, int]]:
     results = []
     for half in (claims[::2], claims[1::2]):
         with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
-            for stage, claim in half:
-                result = audit_claim(process.stages[stage], claim, training_config(spec))
-                results.append((None if result.passed else f"stage {stage}: {result.reason}", free_memory()))
+            for claim in half:
+                false_outputs = replay_replica(process.stages, claim, training_config(spec)).false_outputs
+                reasons = [f"stage {output.stage}: {output.reason}" for output in false_outputs]
+                results.append(("; ".join(reasons) or None, free_memory()))
     return results
 
 
@@ -145,7 +147,7 @@ def occupy_memory() -> None:
 def main() -> None:
     """Print one line for each run. The exit code is 1 if any audit has failed."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=33, help="the steps of each run of a tiny model")
+    parser.add_argument("--steps", type=int, default=32, help="the steps of each run of a tiny model")
     parser.add_argument("--only", choices=("tiny", "real"), help="only tiny models, or only SmolLM2")
     arguments = parser.parse_args()
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Two threads must not spin on a busy machine.

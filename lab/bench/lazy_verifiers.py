@@ -1,11 +1,10 @@
-"""Do three lazy verifiers fall short of the audits that they owe, and how soon is that shown?
+"""Do two lazy verifiers fall short of the audits that they owe, and how soon is that shown?
 
 Each kind of job runs on a real chain and coordinator, with a tiny model and scripted workers. It runs once with an
 honest verifier, as the control, and once with each lazy one. After each round, the benchmark reads the submitter's
 notes, the job's page and `/metrics`. A delay counts the records since the first proof was missing.
 
-With one stage, all steps cost the same. The verifier that picks the cheapest is then honest.
-A swarm's draws are secret, so no count of proofs could show a verifier that prefers short updates.
+The draws are secret, so no count of proofs could show a verifier that prefers short updates.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from urllib.request import urlopen
 
 import torch
 
-from lab.attacks.verifiers import ForwardOnly, NoReplays, PicksCheapest
+from lab.attacks.verifiers import GuessesSecrets, NoReplays
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
@@ -38,14 +37,9 @@ from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
 from testbed.scripted_job import ROUNDS, M, ScriptedJob
-from verifier.steps.checker import StepChecker
+from verifier.audits.replica import Replayer
 
-CHECKERS: Final = {
-    "honest": StepChecker,
-    "replays nothing": NoReplays,
-    "only forward": ForwardOnly,
-    "picks the cheapest": PicksCheapest,
-}
+REPLAYERS: Final = {"honest": Replayer, "replays nothing": NoReplays, "guesses the secrets": GuessesSecrets}
 PLACES: Final = ("submitter", "page", "metric")
 _NUM_ROUNDS: Final = 3
 _SETTLE_SECONDS: Final = 5
@@ -68,27 +62,23 @@ class JobOnMarket(ScriptedJob):
         self.id = market.post(self.spec, verifier, corpus=self.corpus)
         self.party = self._join(verifier)
 
-    def start_with(self, checker: type[StepChecker]) -> JobOnMarket:
-        """Do as `start` does, with a verifier that has this checker."""
+    def start_with(self, replayer: type[Replayer]) -> JobOnMarket:
+        """Do as `start` does, with a verifier that has this replayer."""
         self.accept()
         for slot in range(self.spec.parallelism.stages * self.spec.parallelism.replicas):
             worker = self._join(self.market.party())
             lease = worker.chain.market.claim_slot(self.id, slot, worker.account)
             self.workers[lease], self.worker_states[lease] = worker, "working"
-            if self.spec.is_swarm:
-                self.qualify(lease)
-        with patch("testbed.scripted_job.StepChecker", checker):
+            self.qualify(lease)
+        with patch("verifier.rounds.state.Replayer", replayer):
             self.restart_verifier()
         self._finish_round()
         return self
 
     def run_round(self) -> None:
-        """Train until the next record. Half of a swarm's workers are slow."""
+        """Train until the next record. Half of the workers are slow."""
         for plan in self.snapshot.plan.replicas:
-            if self.spec.is_swarm:
-                self.train(replica=plan.replica, local_steps=1 + plan.members[0].slot % 2, settle=False)
-            else:
-                self.train(plan.steps, settle=False)
+            self.train(replica=plan.replica, local_steps=1 + plan.members[0].slot % 2, settle=False)
         self._finish_round()
 
     def post(self, sender: Participant, message: M) -> Signed[M]:
@@ -111,7 +101,7 @@ class JobOnMarket(ScriptedJob):
     def _finish_round(self) -> None:
         num_records = self.market.job(self.id).rounds
         while self.market.job(self.id).rounds == num_records:
-            self.clock.advance(self.spec.rounds.seconds if self.spec.is_swarm else 10)
+            self.clock.advance(self.spec.rounds.seconds)
             self._poll(0.0)
         for _ in range(self.spec.parallelism.replicas + 2):  # These polls replay and settle the due pay periods.
             self._poll(0.0)
@@ -145,7 +135,7 @@ def list_warnings(market: Market, history: JobHistory) -> Iterator[str]:
 
 def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[object]]:
     """Run one job for each verifier side by side, and yield a row for each."""
-    jobs = {name: JobOnMarket(market, model, **JOBS[kind]).start_with(checker) for name, checker in CHECKERS.items()}
+    jobs = {name: JobOnMarket(market, model, **JOBS[kind]).start_with(replayer) for name, replayer in REPLAYERS.items()}
     histories = {name: JobHistory(market.chain, market.client, job.id) for name, job in jobs.items()}
     missed_at: dict[str, int] = {}
     shown_at: dict[tuple[str, str], int] = {}

@@ -4,9 +4,9 @@ A small Llama reads Python's standard library from random weights. The rounds ar
 quantization, merge and loss check. Each combination of recipe, rounds, learning rate and seed is one run, with a
 complete schedule of its own.
 
-The recipes are `synchronous` steps of AdamW, and local steps of `adamw` or `muon`. `muloco` is `muon` with the outer
-optimizer of MuLoCo (Therien et al., https://arxiv.org/abs/2505.23725). The control is one card, which runs the same
-Muon, keeps its optimizer state from the first step to the last, and quantizes nothing.
+The recipes are local steps of `adamw` or `muon`. `muloco` is `muon` with the outer optimizer of MuLoCo (Therien et al.,
+https://arxiv.org/abs/2505.23725). The control is one card, which runs the same Muon, keeps its optimizer state from the
+first step to the last, and quantizes nothing.
 
 `--noise-control` repeats each run without the noise of the outer step.
 """
@@ -39,9 +39,11 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps import merge
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.steps.inputs import step_batch, train_batch
+from sentinel_market.engine.steps.step import compute_gradient, evaluate
 from sentinel_market.engine.values.batches import make_batch
+from sentinel_market.engine.values.codecs.gradients import quantize_gradient
+from sentinel_market.train.optimizer import apply_gradient, make_decay_mask, with_moments
 from testbed.corpus import small_llama, standard_library
 from testbed.rounds import train_round
 
@@ -90,12 +92,12 @@ class Run:
 
 
 def make_spec(trial: Trial) -> TrainSpec:
-    """Return a run with the planner's schedule. Synchronous steps send 8 bits."""
+    """Return a run with the planner's schedule."""
     steps_each = trial.rounds * trial.local_steps
     training = TrainingSection(
         steps=steps_each * trial.replicas,
         local_steps=trial.local_steps,
-        optimizer="adamw" if trial.recipe in {"synchronous", "adamw"} else "muon",
+        optimizer="adamw" if trial.recipe == "adamw" else "muon",
         bits=trial.bits,
         batch_size=trial.batch_size,
         microbatch_size=64,
@@ -103,8 +105,6 @@ def make_spec(trial: Trial) -> TrainSpec:
         min_learning_rate=trial.rate / 10,
         warmup_steps=min(100, steps_each // 10) * trial.replicas,
     )
-    if trial.recipe == "synchronous":
-        training = replace(training, local_steps=1, bits=8)
     if trial.recipe == "card":  # In a single round, the inner optimizer never restarts and the outer one adds nothing.
         training = replace(training, local_steps=steps_each, bits=32)
     return TrainSpec(
@@ -158,6 +158,17 @@ def train(
         num_updates += len(batches)
         num_left_out += len(trained.left_out)
     return Run(state.weights, num_rounds, num_updates, num_left_out)
+
+
+def train_without_rounds(model: StageModel, spec: TrainSpec, corpus: Corpus) -> Tensor:
+    """Return the weights (fp32, shape [N]) of a local run whose AdamW keeps its fp32 state from step to step."""
+    config, decay_mask = training_config(spec), make_decay_mask(model)
+    state = with_moments(Checkpoint.initial(model, spec.seed))
+    for position in range(config.steps):
+        _, gradient = compute_gradient(model, state.weights, step_batch(spec, corpus, position), config=config)
+        quantized = quantize_gradient(gradient, config.bits)
+        state = apply_gradient(state, quantized, decay_mask=decay_mask, config=config, position=position)
+    return state.weights
 
 
 def measure(trial: Trial, corpus: Corpus) -> tuple[float, Run]:
@@ -229,7 +240,7 @@ def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("recipes", nargs="+", choices=["synchronous", "adamw", "muon", "muloco"])
+    parser.add_argument("recipes", nargs="+", choices=["adamw", "muon", "muloco"])
     parser.add_argument("--rates", nargs="+", type=float, default=[0.003, 0.006, 0.012])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--layers", type=int, default=2)

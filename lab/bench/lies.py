@@ -33,7 +33,8 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, Merge, merge_round
-from sentinel_market.engine.steps.step import compute_update, mean_loss, run_passes
+from sentinel_market.engine.steps.round import compute_update
+from sentinel_market.engine.steps.step import mean_loss, run_passes
 from sentinel_market.engine.values.batches import Batch, make_batch
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from testbed.corpus import small_llama, standard_library

@@ -37,12 +37,12 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Merge, apply_merged, merge_round
 from sentinel_market.engine.steps.payloads import encode_update
-from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.estimates.memory import PROGRAM_BYTES, MemoryPlan, vector_sizes
 from sentinel_market.node import rank
-from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.memory import list_memory_plans
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection
@@ -53,7 +53,7 @@ from sentinel_market.utils.settings import load_settings
 from testbed.corpus import small_llama, standard_library
 from testbed.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from verifier import service as verifier_service
-from verifier.steps.device import DeviceLock
+from verifier.device import DeviceLock
 from worker import service as worker_service
 from worker.trainer import StageTrainer
 
@@ -122,9 +122,8 @@ def measure_one_step(spec: JobSpec) -> dict[str, list[int]]:
     batch = train_batch(spec, standard_library().corpus(spec.model.seq_len), 0, 0, steps=1)
     with watch_peaks({"worker": os.getpid()}) as peaks, JobProcess(spec, [0], Devices(), role="worker") as process:
         [stage] = process.stages
-        state = Checkpoint.initial(stage, spec.seed, local_steps=config.local_steps)
+        state = Checkpoint.initial(stage, spec.seed)
         update = compute_update(stage, state.weights, batch, config=config, with_secret=True)
-        assert update.gradient is not None
         blob = encode_update(update)
         state = apply_merged(stage, state, update.gradient, config=config, steps=range(1))
         print(
@@ -172,7 +171,7 @@ def _pause_replay_for_second_merge() -> None:
         return result
 
     patch.object(DeviceLock, "yield_turn", yield_turn).start()
-    patch("verifier.rounds.swarm.merge_round", merge).start()
+    patch("verifier.rounds.merge.merge_round", merge).start()
 
 
 def serve(name: str) -> None:

@@ -24,7 +24,6 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from lab.bench import price_table, swarm_price
 from lab.harness.step_count import time_kernel
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection, Precision
 from sentinel_market.engine.config.training import training_config
@@ -35,19 +34,16 @@ from sentinel_market.engine.stages.copier import Copier
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
-from sentinel_market.estimates.workload import COPY_SPEED, loading_seconds
-from sentinel_market.node.estimates.machines import job_workload, memory_plans
+from sentinel_market.estimates.step_time import COPY_SPEED
+from sentinel_market.node.memory import memory_plans
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.quoting.job_time import JobWorkload
+from testbed.job_requests import CONFIGS
 from testbed.machines import MACHINES
 from testbed.models import make_job_spec
 from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from testbed.simulated_cuda.state import CONTEXT_BYTES
 
-CONFIGS: Final = {
-    "1.1B": swarm_price.CONFIGS["1.1B"],
-    "4B": swarm_price.CONFIGS["4B"],
-    "8B": price_table.CONFIGS["Llama-3.1-8B"],
-}
 CARD_BYTES: Final = {"1.1B": 8 * 10**9, "4B": 12 * 10**9, "8B": 24 * 10**9}
 _SEQ_LEN: Final = 1024
 
@@ -170,9 +166,7 @@ def _timing_overlaps(launches: list[Launch]) -> Iterator[list[float]]:
 def quoted_seconds(spec: JobSpec) -> float:
     """Return the quote's time of a streamed step on an RTX 4090 whose memory is too small for a resident one."""
     card = MACHINES["24gb"].model_copy(update={"gpu_bytes": 1})
-    workload = job_workload(spec, card, card)
-    passes = max(workload.compute_seconds(spec.training.batch_size), loading_seconds(workload.streaming))
-    return passes + workload.inner_seconds(card)
+    return JobWorkload(spec=spec, worker=card, verifier=card).step_seconds
 
 
 def _describe(spec: JobSpec, *, is_timed: bool) -> str:
@@ -193,7 +187,7 @@ def _describe(spec: JobSpec, *, is_timed: bool) -> str:
 def main() -> None:
     """Print a line for each model."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--models", nargs="+", choices=CONFIGS, default=list(CONFIGS))
+    parser.add_argument("--models", nargs="+", choices=CARD_BYTES, default=list(CARD_BYTES))
     parser.add_argument("--kind", choices=("bf16", "portable"), default="bf16")
     parser.add_argument("--optimizer", choices=("muon", "adamw"), default="muon")
     parser.add_argument("--memory-only", action="store_true", help="trace only the peak, which takes a third as long")

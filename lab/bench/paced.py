@@ -22,7 +22,6 @@ from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.settings import load_settings
-from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.replay import replay_replica
 from verifier import service as verifier_service
 from worker import service as worker_service
@@ -47,11 +46,6 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
         def load_weights(self, weights: Tensor) -> None:
             self._due_at = time.monotonic()
             super().load_weights(weights)
-
-        def compute_gradient(self, config: TrainingConfig) -> Tensor:
-            gradient = super().compute_gradient(config)
-            self._finish_step()
-            return gradient
 
         def step_locally(self, lr: float, config: TrainingConfig) -> float:
             norm = super().step_locally(lr, config)
@@ -88,10 +82,7 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
             options = worker_service.WorkerOptions(slot=int(name.rpartition("-")[2]), policy=policy)
             worker_service.serve(node, options, PacedTrainer)
         else:
-            with (
-                mock.patch("verifier.steps.checker.audit_claim", partial(run_paced, audit_claim)),
-                mock.patch("verifier.steps.replica.replay_replica", partial(run_paced, replay_replica)),
-            ):
+            with mock.patch("verifier.audits.replica.replay_replica", partial(run_paced, replay_replica)):
                 verifier_service.serve(node, policy)
 
 
@@ -101,7 +92,7 @@ def main() -> None:
     parser.add_argument("role", choices=("worker", "verifier"))
     parser.add_argument("name", help="the identity; that of a worker ends in its slot, as in worker-0")
     parser.add_argument("pace", type=float, help="the least seconds of a step, also in an audit")
-    parser.add_argument("--gate", type=Path, help="a file that holds back each update of local steps")
+    parser.add_argument("--gate", type=Path, help="a file that holds back each update")
     serve_paced(**vars(parser.parse_args()))
 
 

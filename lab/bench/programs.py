@@ -120,7 +120,7 @@ def make_spec(
     """Return a job on `standard_library`. Unless `training` says otherwise, a step has one sequence and 2 bits."""
     data = standard_library().corpus(model.seq_len)
     defaults: dict[str, Any] = {"batch_size": 1, "microbatch_size": 1, "bits": 2, "learning_rate": 1e-5}
-    defaults |= {"eval_steps": training["steps"], "eval_sequences": 1}
+    defaults |= {"eval_steps": training["steps"], "eval_sequences": 1, "local_steps": rounds.steps}
     return JobSpec(
         name="benchmark",
         model=model,

@@ -26,7 +26,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.steps.step import evaluate
-from sentinel_market.submitter.quoting.swarm import choose_round_steps
+from sentinel_market.submitter.quoting.rounds import choose_round_steps
 from testbed.corpus import standard_library
 from testbed.rounds import train_round
 
@@ -36,8 +36,8 @@ _TOY_RATES: Final = {"adamw": 0.003, "muon": 0.012}
 """The planner's learning rates for the toy."""
 
 
-def fine_tune(local_steps: int, seed: int) -> tuple[float, float]:
-    """Train adapters, and return the validation loss before and after in nats."""
+def fine_tune(local_steps: int | None, seed: int) -> tuple[float, float]:
+    """Train adapters, and return the validation loss before and after in nats. None trains without rounds."""
     plan = sentinel_market.tune(
         "HuggingFaceTB/SmolLM2-135M-Instruct",
         "examples/commands/train.jsonl",
@@ -57,6 +57,9 @@ def fine_tune(local_steps: int, seed: int) -> tuple[float, float]:
     state = Checkpoint.initial(model, seed)
     validation = validation_batch(spec, corpus)
     before = evaluate([model], [state.weights], validation, config=config).loss
+    if local_steps is None:
+        weights = learning.train_without_rounds(model, spec, corpus)
+        return before, evaluate([model], [weights], validation, config=config).loss
     for position in range(0, config.steps, local_steps):
         batch = train_batch(spec, corpus, 0, position)
         [state] = train_round([model], [state], [batch], config=config, position=position, common_rows=None).checkpoints
@@ -66,7 +69,7 @@ def fine_tune(local_steps: int, seed: int) -> tuple[float, float]:
 def compare_fine_tunes(local_steps: int | None, seed: int) -> list[object]:
     """Return the row of `lora`."""
     local_steps = local_steps or choose_round_steps(_LORA_STEPS, "adamw")
-    before, continuous = fine_tune(1, seed)
+    before, continuous = fine_tune(None, seed)
     _, in_rounds = fine_tune(local_steps, seed)
     kept_share = (before - in_rounds) / (before - continuous)
     return ["lora", seed, local_steps, *format_losses(continuous, in_rounds), f"{kept_share:.1%}"]
@@ -86,8 +89,12 @@ def compare_pretraining(optimizer: Optimizer, local_steps: int | None, seed: int
         seed=seed,
         bits=8,
     )
-    control = replace(trial, recipe="card" if optimizer == "muon" else "synchronous", has_noise=False)
-    continuous, _ = learning.measure(control, corpus)
+    if optimizer == "muon":
+        continuous, _ = learning.measure(replace(trial, recipe="card", has_noise=False), corpus)
+    else:
+        spec = learning.make_spec(trial)
+        model = StageModel(spec.model)
+        continuous = learning.measure_loss(model, learning.train_without_rounds(model, spec, corpus), corpus, spec=spec)
     in_rounds, _ = learning.measure(trial, corpus)
     return [optimizer, seed, local_steps, *format_losses(continuous, in_rounds), ""]
 

@@ -72,7 +72,7 @@ def main() -> None:
     """Print one line for each run."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--portable", action="store_true", help="add a run in the portable class")
-    parser.add_argument("--live", action="store_true", help="add a pipeline and a synchronous swarm on a local chain")
+    parser.add_argument("--live", action="store_true", help="add a pipeline and two replicas on a local chain")
     arguments = parser.parse_args()
     runs = dict(_RUNS)
     if arguments.portable:

@@ -221,9 +221,8 @@ class Job:
                 self._strike_out(replica, outlier.stage, seen)
                 return []
 
-        whole = Batch((), 0, local_steps=local_steps)
         updates = [model.compute_pseudo_gradient(self._states[model.stage].weights) for model in stages]
-        return [Contribution.for_batch(whole, quantize_gradient(update, 8), self.config) for update in updates]
+        return [Contribution.for_batch(local_steps, quantize_gradient(update, 8), self.config) for update in updates]
 
     def _strike_out(self, replica: int, stage: int, seen: Sequence[BoundaryTensors]) -> None:
         members = self._replicas[replica]

@@ -10,7 +10,7 @@ from typing import Final
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import describe_steps
+from sentinel_market.submitter.records import describe_updates
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
 
@@ -91,7 +91,7 @@ def _render_findings(history: JobHistory) -> str:
     rows = [
         (
             _describe_worker(history, finding.accused),
-            describe_steps([(finding.replica, finding.cursor)], history.spec),
+            describe_updates([(finding.replica, finding.cursor)], history.spec),
             f"{finding.trigger}: {finding.details}" if finding.details else finding.trigger,
             finding.reason,
         )

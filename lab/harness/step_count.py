@@ -3,25 +3,20 @@
 The job's own stage runs at true size and without values, with one layer and with two. The other layers are
 extrapolated. Each kernel takes as long as its FLOPs or its bytes, whichever is slower. The GPU, Python and the loader
 of streamed layers are assumed to overlap perfectly. The simulated device is part of the tests, so use a checkout.
-The portable class is counted with the kernels that inductor generates, which needs `make triton` and some minutes.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 from unittest.mock import DEFAULT, patch
 
 import torch
 
-from sentinel_market.engine.compute import fusion
-from sentinel_market.engine.compute.fusion import Implementation, use_implementation
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.conformance import vectors
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.values.batches import Microbatch
@@ -30,8 +25,7 @@ from sentinel_market.estimates.fitting import fit_workload
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.protocol.job import JobSpec
 from testbed.machines import MACHINES
-from testbed.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
-from testbed.simulated_cuda.inductor import generate_triton, require_triton
+from testbed.simulated_cuda import Launch, trace_kernels
 
 _HALF_FLOPS: Final = 0.85 * 165.2e12
 _FP32_FLOPS: Final = 0.85 * 82.6e12
@@ -66,32 +60,8 @@ class StepCount:
         return max(self.gpu, self.python, self.loader)
 
 
-def count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
-    """Count one microbatch of full sequences for each job, or one group if its layers are streamed.
-
-    Args:
-        jobs: Pairs of a job and its group size: the microbatches for each load of a layer, or `memory.RESIDENT`.
-    """
-    require_triton()
-    return call_on_gpu(Gpu(has_values=False, memory_gib=1024), _count_steps, jobs)
-
-
-def _count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
-    with _portable_kernels(compiled=True):
-        return [_count_step(spec, group) for spec, group in jobs]
-
-
-@contextmanager
-def _portable_kernels(*, compiled: bool) -> Iterator[None]:
-    """In a process that sees the device, choose the kernels of the portable class."""
-    use_implementation(Implementation(tensor_cores=True, compiled=compiled), "cuda")
-    # A kernel that fails to compile only warns, and would be counted in its eager form.
-    with generate_triton(), patch.object(fusion.log, "warning", side_effect=RuntimeError("a kernel did not compile")):
-        yield
-
-
 def count_listed_flops(timed_model: tuple[dict[str, Any], int, int], spec: JobSpec) -> int:
-    """In a process that sees the device, return the FLOP/s that `sentinel join` lists for a job's class and precision.
+    """In a process that sees the device, return the FLOP/s that `sentinel join` lists for a job's precision.
 
     The product's own benchmark runs, with the time of its kernels in place of the clock.
 
@@ -99,19 +69,10 @@ def count_listed_flops(timed_model: tuple[dict[str, Any], int, int], spec: JobSp
         timed_model: The result of `speed.choose_timed_model` in a process without the device, which would shrink it.
     """
     with (
-        patch.multiple(
-            speed,
-            choose_timed_model=lambda _device: timed_model,
-            time_fastest_run=_count_seconds,
-            prepare_child=DEFAULT,
-            enter_implementation=DEFAULT,
-        ),
+        patch.multiple(speed, choose_timed_model=lambda _device: timed_model, time_fastest_run=_count_seconds),
         # The device has no values, so the host need not draw any weights.
         patch.multiple(StageModel, initial_weights=DEFAULT, load_weights=DEFAULT),
-        patch.object(vectors, "normals", return_value=torch.zeros(1)),
     ):
-        if spec.compute_class.is_portable:
-            return speed._measure_portable_flops("cuda", fusion.get_implementation())
         return speed._measure_flops("cuda", spec.training.precision)
 
 
@@ -122,22 +83,8 @@ def count_delivered_flops(spec: JobSpec) -> float:
     return count.sequences * workload.num_passes * workload.forward_flops / count.seconds
 
 
-def compare_listings(specs: Sequence[JobSpec], *, compiled: bool) -> list[tuple[int, float]]:
-    """Return the listed and the delivered FLOP/s for each job, with compiled or eager portable kernels."""
-    require_triton()
-    gpu = Gpu(has_values=False)
-    return call_on_gpu(gpu, _compare_listings, speed.choose_timed_model("cuda"), specs, compiled)
-
-
-def _compare_listings(
-    timed_model: tuple[dict[str, Any], int, int], specs: Sequence[JobSpec], compiled: bool
-) -> list[tuple[int, float]]:
-    with _portable_kernels(compiled=compiled):
-        return [(count_listed_flops(timed_model, spec), count_delivered_flops(spec)) for spec in specs]
-
-
 def _count_seconds(task: Callable[[], object]) -> float:
-    task()  # The first pass compiles, and finds the scales of the frozen matrices.
+    task()
     with trace_kernels() as launches:
         task()
     return max(sum(map(time_kernel, launches)), len(launches) * _LAUNCH_SECONDS)
@@ -164,11 +111,8 @@ def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float
     spec = replace(spec, model=model, parallelism=replace(spec.parallelism, stages=1))
     stage = make_stage(spec, 0, "cuda", group=group)
     tokens = torch.ones(spec.training.microbatch_size, model.seq_len, dtype=torch.int64)
-    # The portable class needs a warm-up pass, which compiles, and finds the scales of the frozen matrices.
-    num_passes = 2 if stage.portable else 1
-    for _ in range(num_passes):
-        with trace_kernels() as launches:
-            stage.run_microbatches([Microbatch(tokens, tokens)] * max(1, group), training_config(spec), tokens.numel())
+    with trace_kernels() as launches:
+        stage.run_microbatches([Microbatch(tokens, tokens)] * max(1, group), training_config(spec), tokens.numel())
     seconds = {"gpu": 0.0, "loader": 0.0}
     for launch in launches:
         seconds["loader" if launch.name.endswith("_async") else "gpu"] += time_kernel(launch)

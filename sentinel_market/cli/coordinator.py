@@ -61,7 +61,7 @@ from sentinel_market.utils.startup import end_startup
     default=8,
     show_default=True,
     type=click.IntRange(1),
-    help="Memory for the tensors of pipelines with local steps. One job gets at most half.",
+    help="Memory for the tensors between pipeline stages. One job gets at most half.",
 )
 @click.option("--tls-certificate", type=PATH, metavar="FILE", help="The certificate chain (PEM).")
 @click.option("--tls-key", type=PATH, metavar="FILE", help="Its private key (PEM).")

@@ -46,7 +46,7 @@ shared_options = combine_options(
         default=150,
         show_default=True,
         help="Size of the model cache, beyond which the least recently used models are evicted. "
-        "It also limits a swarm's files and kept states.",
+        "It also limits a job's files and kept states.",
     ),
     click.option(
         "--num-devices",
@@ -54,7 +54,7 @@ shared_options = combine_options(
         metavar="N",
         default=1,
         help="Use this many identical GPUs, with bit-identical results. A worker shards each model across them with "
-        "FSDP2. A verifier replays one update of a swarm on each of them at once.",
+        "FSDP2. A verifier replays one update on each of them at once.",
     ),
     click.option(
         "--tensor-parallel",

@@ -63,7 +63,7 @@ def add(context: CommandContext, *, name: str, amount: str, limit: str | None, r
 def unbond(context: CommandContext, name: str, amount: str) -> None:
     """Start unbonding unreserved stake, which can be withdrawn after the slashable period.
 
-    It can still be slashed until then. The wait restarts for any stake that is already unbonding. A swarm keeps
+    It can still be slashed until then. The wait restarts for any stake that is already unbonding. A job keeps
     your stake reserved until your held pay is settled, also after you have left.
     """
     base_units = None if amount == "all" else context.parse_amount(amount)

@@ -226,7 +226,8 @@ def _describe_work(status: AccountStatus) -> _Fields:
     for drop in status.drops or ():
         when = f"{datetime.fromtimestamp(drop.time).astimezone():%Y-%m-%d %H:%M}"
         reason = drop.reason or "the reason is no longer stored"
-        yield "Dropped", f"from job {drop.job} on {when}, which burnt {show_amount(drop.amount)}: {reason}"
+        burnt = f", which burnt {show_amount(drop.amount)}" if drop.amount else ""
+        yield "Dropped", f"from job {drop.job} on {when}{burnt}: {reason}"
 
 
 def _describe_job(job: Job) -> str:

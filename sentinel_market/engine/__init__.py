@@ -2,16 +2,16 @@
 
 If any bit of a step can change, raise `NUMERICS_VERSION`. The engine imports only `utils`.
 
-Start at `steps.step.compute_update`. Each package imports only those listed before it:
+Start at `steps.round.compute_pipeline_updates`. Each package imports only those listed before it:
 
 - `config` has `TrainSpec`, the resolved description of a run.
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `corpus` has the file formats of the tokenized data.
 - `values` has the batches and gradients of a step, and their codecs.
-- `optim` has the optimizers.
+- `optim` has the inner optimizer of local steps.
 - `layers` has the parts of the forward pass.
-- `steps` computes a training step, and merges the updates of a swarm.
+- `steps` computes a step, a round of local steps, and the merge of the replicas' updates.
 - `stages` implements a pipeline stage with `transformers`.
 - `conformance` checks a device against known digests.
 

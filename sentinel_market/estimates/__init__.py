@@ -1,7 +1,7 @@
-"""Estimates of the time and the memory of training. They need no weights, and change no bit of a step.
+"""Estimates of the memory and the time of training. They need no weights, and change no bit of a step.
 
-- `workload` has the formulas for time, and `memory` those for peak memory.
-- `speed` measures a machine, and `hardware` holds the result. `lengths` measures the sequences of a run.
-- `fitting` derives the workload of a spec on a machine.
-- `placement` chooses the memory plan that fits a device, and builds the stage for that plan.
+- `sizes` counts a model's FLOPs and bytes, and `lengths` measures the sequences of a run.
+- `speed` measures a machine, and `hardware` holds the result.
+- `memory` estimates the peak memory. `placement` chooses the plan that fits a device, and builds its stage.
+- `step_time` predicts the time of a step, and `fitting` applies it to a spec. Workers and verifiers import neither.
 """

@@ -12,7 +12,8 @@ from sentinel_market.estimates.memory import (
     offloaded_bytes_per_step,
     streamed_bytes_per_step,
 )
-from sentinel_market.estimates.workload import COPY_SPEED, Streaming, Workload, stored_base_bytes
+from sentinel_market.estimates.sizes import stored_base_bytes
+from sentinel_market.estimates.step_time import COPY_SPEED, Streaming, Workload
 
 
 def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:

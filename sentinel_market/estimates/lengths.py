@@ -13,7 +13,7 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import DataSection, TrainSpec
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.values.batches import shuffled_rows
-from sentinel_market.estimates.workload import forward_flops
+from sentinel_market.estimates.sizes import forward_flops
 from sentinel_market.utils.errors import ConfigError
 
 _WINDOW_STEPS: Final = 16

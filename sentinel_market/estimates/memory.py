@@ -364,7 +364,7 @@ def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: 
 def _common_bytes(spec: TrainSpec) -> int:
     """Return the main memory that every process needs for the program and the data."""
     # Each local step after the first adds two copies of its tokens and its targets, of 4 bytes each.
-    local_rows = 16 * (spec.training.local_steps - 1) * spec.training.batch_size * spec.model.seq_len
+    local_rows = 16 * (spec.training.update_steps - 1) * spec.training.batch_size * spec.model.seq_len
     return PROGRAM_BYTES + spec.data.size + _SHARD_DIGEST_BYTES * spec.data.shards + local_rows
 
 
@@ -391,8 +391,8 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.has_local_steps:
         workspace += _stepping_bytes(spec)
-        # A tied embedding keeps its outputs and their gradients until the step.
-        workspace += _group_state_bytes(spec, spec.training.num_microbatches, 2)
+        if not spec.model.is_lora:  # A tied embedding keeps its outputs and their gradients until the step.
+            workspace += _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if stage < spec.parallelism.stages - 1:
         return activations + workspace
     return workspace + activations + _logit_bytes(spec)
@@ -433,8 +433,10 @@ def _local_state_bytes(spec: TrainSpec, stage: int) -> int:
 
 def largest_chunk_size(spec: TrainSpec) -> int:
     """Return the most weights that the optimizer of local steps handles at a time: a matrix, or a part of a table."""
-    sizes = (item.size for item in get_parameter_specs(spec.model, 0, 1) if item.is_hidden_matrix)
-    return max(TABLE_CHUNK, *sizes)
+    specs = get_parameter_specs(spec.model, 0, 1)
+    if spec.model.is_lora:
+        return max(item.size for item in specs)
+    return max(TABLE_CHUNK, *(item.size for item in specs if item.is_hidden_matrix))
 
 
 def _stepping_bytes(spec: TrainSpec) -> int:

@@ -28,7 +28,7 @@ from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.models.store import store_folder
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.estimates.workload import forward_flops
+from sentinel_market.estimates.sizes import forward_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.utils.isolation import run_isolated
 
@@ -49,10 +49,7 @@ class _Sizes(NamedTuple):
 
 _SIZES_ON_CPU: Final = _Sizes(width=512, mlp_width=1536, heads=8, kv_heads=8, layers=2, sequences=2, length=128)
 _SIZES_ON_GPU: Final = _Sizes(width=4096, mlp_width=14_336, heads=32, kv_heads=8, layers=1, sequences=1, length=2048)
-"""One layer of Llama-3.1-8B. A narrow layer spends more of its time outside the products, so it would list too little.
-
-`lab.bench.roofline --listing` compares the result with the speed of the whole model.
-"""
+"""One layer of Llama-3.1-8B. A narrow layer spends more time outside the products, so it would list too little."""
 _REPEATS: Final = 3
 _CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _DISK_TEST_BYTES: Final = 64 << 20

@@ -199,7 +199,7 @@ def require_can_receive(chain: ChainClient, recipient: str, *, keystore: Keystor
     for identity in keystore.identities():
         if recipient in keystore.hot_keys(identity.name):
             raise ConfigError(f"{recipient} is a hot key, which holds no money; name its account, {identity.name}")
-    if recipient in (ZERO_ADDRESS, *chain.network.contracts.values()):
+    if recipient in (ZERO_ADDRESS, *chain.network.contracts.values()) or chain.pools.is_pool(recipient):
         raise ConfigError(f"money that is sent to {recipient} is lost; name the address of an account")
 
 

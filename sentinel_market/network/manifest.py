@@ -26,7 +26,7 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings, host_of
 from sentinel_market.utils.text import escape_controls
 
-CONTRACTS: Final = ("Token", "VerifierRegistry", "StakeVault", "Market", "Court", "Pools")
+CONTRACTS: Final = ("Token", "VerifierRegistry", "StakeVault", "Market", "Court", "MarketLens", "PoolFactory")
 
 MAX_FILE_BYTES: Final = 64 * 1024
 SYMBOL_PATTERN: Final = r"^[A-Za-z0-9.$_-]{1,16}$"
@@ -61,7 +61,7 @@ class Manifest:
     Attributes:
         contracts: The address of each contract, by its name.
         abi_version: The version of the contracts' interface that was deployed.
-        deployed_block: The contracts have no events before this block.
+        deployed_block: The block that has completed the deployment. No job precedes it.
         symbol: The symbol of the ERC-20 in which the network stakes and pays.
         decimals: The decimals of that ERC-20.
         confirmations: A block counts as final when this many blocks follow it.

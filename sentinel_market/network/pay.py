@@ -44,7 +44,7 @@ class JobPay:
         amounts = self.amounts
         parts = [f"{brief_amount(amounts['held'])} held", f"{brief_amount(amounts['released'])} released"]
         for state, reason in (
-            ("frozen", "by a failed audit or damaged weights"),
+            ("frozen", "by a failed audit"),
             ("burnt", "because an update was missing or another stage was false"),
             ("returned", "to the submitter"),
         ):

@@ -1,15 +1,14 @@
-"""Rebuild a recorded checkpoint from an earlier checkpoint and the updates since, as few checkpoints are uploaded.
+"""Rebuild a recorded checkpoint from an earlier checkpoint and the merged updates since, as few are uploaded.
 
-A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. In a
-swarm, the manifest names the merged update. So everything here is found by a digest that leads back to the chain, and
-no signature has to be trusted.
+A record names its checkpoint's manifest, and the manifest names the round's merged update. So everything here is found
+by a digest that leads back to the chain, and no signature has to be trusted.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile, tee
 from pathlib import Path
@@ -18,7 +17,7 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint, checkpoint_file_bytes
 from sentinel_market.engine.steps.merge import apply_merged
-from sentinel_market.engine.steps.payloads import decode_gradient, decode_merged, max_update_bytes, merged_config
+from sentinel_market.engine.steps.payloads import decode_merged, max_update_bytes, merged_config
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -26,7 +25,7 @@ from sentinel_market.node.outbox import read_blob
 from sentinel_market.protocol.costs.storage import count_catch_up_updates
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, RoundRecord
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.protocol.rounds import count_paid_steps
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
@@ -45,7 +44,7 @@ class Route:
     Attributes:
         base: The digest of the stage's blob to start from, or None for the initial state, which follows from the seed.
         base_steps: The steps of the job that are in that state.
-        updates: The updates to apply, oldest first. Each has its blob's digest, and the job's steps that it covers.
+        updates: The merged updates, oldest first. Each has its blob's digest, and the job's steps that it covers.
         target: The digest that the result must have, or None if the result is the base.
     """
 
@@ -60,7 +59,7 @@ class CachedState:
     """A stage of a recorded checkpoint that is in memory, if there is one, with the checkpoint's steps.
 
     Attributes:
-        is_from_disk: Whether the state is read-only, and has not been checked against the job's model.
+        is_from_disk: Whether the state has yet to be checked against the job's model.
     """
 
     state: Checkpoint | None = None
@@ -104,8 +103,8 @@ class CheckpointSource:
         """Rebuild the state of a stage.
 
         Args:
-            cached: An earlier state, from which the rebuild starts if possible. To save memory, the rebuild may
-                overwrite or free that state, and then sets `cached.state` to None. If no route is found, it is kept.
+            cached: An earlier state, from which the rebuild starts if possible. A rebuild from a checkpoint sets
+                `cached.state` to None, which frees that state. If no route is found, it is kept.
             after_step: It is called after each update, and may raise to cancel.
         """
         # Each of the three attempts below reads the records from the newest on.
@@ -141,7 +140,7 @@ class CheckpointSource:
             if route is None or self._is_checkpoint_smaller(route, model.stage, same_records):
                 return None
             if cached.is_from_disk:
-                cached.state = self._prepare(model, cached.state)
+                self._require_zero_padding(model, cached.state)
             return self._follow_route(model, route, cached=cached, after_step=after_step, state=cached.state)
         except BlobMissingError:
             return None
@@ -159,19 +158,18 @@ class CheckpointSource:
         blob = None if route.base is None else self._read(route.base, checkpoint_file_bytes(model.size))
         self.on_base(blob, route.base_steps)
         if blob is None:
-            return Checkpoint.initial(model, self.spec.seed, local_steps=self.spec.training.local_steps)
-        return self._prepare(model, Checkpoint.from_bytes(blob, size=model.size))
+            return Checkpoint.initial(model, self.spec.seed)
+        state = Checkpoint.from_bytes(blob, size=model.size)
+        self._require_zero_padding(model, state)
+        return state
 
-    def _prepare(self, model: StageLayout, state: Checkpoint) -> Checkpoint:
-        """Return a state from a file, ready for the job's optimizer. Raises MalformedError."""
+    def _require_zero_padding(self, model: StageLayout, state: Checkpoint) -> None:
+        """Check a state from a file against the model. Raises MalformedError."""
         # A nonzero weight in the padding would show in an honest pseudo-gradient, which breaks a validity rule.
         # Nonzero momentum in the padding would create such a weight.
         for spec in model.specs:
             if state.weights[spec.padding].any() or state.first_moment[spec.padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
-        if self.spec.training.has_local_steps:
-            return state
-        return state.clone()  # AdamW steps in place, and memory-mapped tensors are read-only.
 
     def _follow_route(
         self,
@@ -184,23 +182,15 @@ class CheckpointSource:
     ) -> Checkpoint:
         """Apply a route's updates to `state`, or else to the route's base."""
         config = training_config(self.spec)
-        in_place = not config.has_local_steps  # Otherwise the state stays on the disk, and outlives a failed step.
-        if in_place or state is None:
+        if state is None:
             cached.state = None
         cached.is_from_disk = False
         state = state or self._load_base(model, route)
-        is_merged = self.spec.round_kind.merges_updates
+        max_bytes = max_update_bytes(model, merged_config(config))
         for digest, steps in route.updates:
-            max_bytes = max_update_bytes(model, merged_config(config) if is_merged else config)
-            clears_momentum = False
-            if is_merged:
-                update, clears_momentum = decode_merged(self._read(digest, max_bytes), model, config)
-            else:
-                update = decode_gradient(self._read(digest, max_bytes), model, config)
+            update, clears_momentum = decode_merged(self._read(digest, max_bytes), model, config)
             try:
-                state = apply_merged(
-                    model, state, update, config=config, steps=steps, clears_momentum=clears_momentum, in_place=in_place
-                )
+                state = apply_merged(model, state, update, config=config, steps=steps, clears_momentum=clears_momentum)
             except NonFiniteError as error:
                 raise MalformedError(f"the recorded step {steps.stop} cannot be applied: {error}") from None
             self.on_step(state, steps.stop)
@@ -238,16 +228,14 @@ class CheckpointSource:
             is_recorded = passed and passed[0].checkpoint != NO_CHECKPOINT
             checkpoint = passed[0].checkpoint if is_recorded else self.spec.start.checkpoint
             return Route(base=None, target=self._read_stage_digest(checkpoint, stage)) if checkpoint else None
-        route = self._make_route(stage, passed, base=None, base_steps=cached.steps)
-        # A single replica's state may be from the middle of a round.
-        updates = [(digest, steps) for digest, steps in route.updates if steps.start >= cached.steps]
-        return replace(route, updates=updates)
+        return self._make_route(stage, passed, base=None, base_steps=cached.steps)
 
     def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:
         """Return the route through the updates of these records, which come newest first."""
         updates = []
         for record in reversed(passed):
-            updates += self._list_updates(record, stage)
+            if steps := self._find_steps(record):
+                updates.append((self._read_update_digest(record.checkpoint, stage), steps))
         target = self._read_stage_digest(passed[0].checkpoint, stage) if passed else None
         return Route(base=base, base_steps=base_steps, updates=updates, target=target)
 
@@ -269,30 +257,11 @@ class CheckpointSource:
         stop = record.total_steps
         return range(stop - count_paid_steps(record, self.spec.parallelism.stages), stop)
 
-    def _list_updates(self, record: RoundRecord, stage: int) -> list[tuple[str, range]]:
-        """Return a stage's `Route.updates` in one record."""
-        steps = self._find_steps(record)
-        if not steps:
-            return []
-        if self.spec.round_kind.merges_updates:
-            merged = self.read_manifest(record.checkpoint).updates
-            if not merged:
-                raise MalformedError("a recorded checkpoint of the swarm names no merged update")
-            return [(merged[stage], steps)]
-        work = next((work for work in record.work if work.slot == stage), None)
-        if work is None:
-            return []
-        blobs = []
-        digest = work.newest_update
-        for _ in range(work.steps):
-            signed = self.coordinator.get_message(self.job_id, digest)
-            if signed is None:
-                raise self._missing(digest)
-            if not isinstance(signed.message, UpdateMessage):
-                raise MalformedError("a record pays for a message that is not an update")
-            blobs.append(signed.message.blob)
-            digest = signed.message.previous
-        return [(blob, range(step, step + 1)) for step, blob in enumerate(reversed(blobs), steps.start)]
+    def _read_update_digest(self, checkpoint: str, stage: int) -> str:
+        merged = self.read_manifest(checkpoint).updates
+        if not merged:
+            raise MalformedError("a recorded checkpoint names no merged update")
+        return merged[stage]
 
     def _read_stage_digest(self, checkpoint: str, stage: int) -> str:
         return self.read_manifest(checkpoint).stages[stage]

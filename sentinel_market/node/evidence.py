@@ -89,7 +89,8 @@ def judge_folder(
     from sentinel_market.verification.judge import judge_evidence
 
     @contextmanager
-    def open_stages(spec: JobSpec, indices: Sequence[int]) -> Iterator[Sequence[Stage]]:
+    def open_stages(spec: JobSpec) -> Iterator[Sequence[Stage]]:
+        indices = range(spec.parallelism.stages)
         # The replay of one stage needs no more memory than the accused worker.
         role: Role = "worker" if len(indices) == 1 else "verifier"
         with JobProcess(spec, indices, devices, role=role, policy=policy, stopping=stopping) as process:

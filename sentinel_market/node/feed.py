@@ -1,8 +1,8 @@
 """A local index of a job's feed.
 
 `Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
-its *run*, an unbroken series of steps by the same workers. If a worker signs two messages about the same part of a
-step, the first message counts. After a worker reports a step as diverged, its later messages on that step are ignored.
+its `ReplicaPlan.run`. If a worker signs two messages of one kind about a step, the first message counts. After a worker
+reports a round as diverged, its update is ignored.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from sentinel_market.protocol.messages import (
     Signed,
     StepMessage,
     StopMessage,
-    TensorMessage,
     UpdateMessage,
     VerifierStopMessage,
     WorkerMessage,
@@ -63,7 +62,7 @@ class Feed:
         self.changed_block = UNKNOWN_BLOCK
         self._coordinator = coordinator
         self._job_id = job_id
-        self._lock = threading.Condition()
+        self._lock = threading.Lock()
         self._position = 0  # The next poll reads the feed after this position.
         self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
         self._steps: _Index[tuple[object, ...]] = _Index()
@@ -96,7 +95,6 @@ class Feed:
                     self._add(signed)
                 self._position = max(self._position, page.position)
                 self.changed_block = page.changed_block
-                self._lock.notify_all()
             if not page.more:
                 self.is_current = True
                 return
@@ -107,26 +105,12 @@ class Feed:
             self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
     def find_step_message(
-        self,
-        kind: type[M],
-        worker: Lease,
-        run: str,
-        *,
-        cursor: int,
-        replica: int = 0,
-        part: tuple[str, int] | None = None,
-        wait: float = 0.0,
+        self, kind: type[M], worker: Lease, run: str, *, cursor: int, replica: int = 0
     ) -> Signed[M] | None:
-        """Return a worker's message about a step.
-
-        Args:
-            part: The direction and the microbatch of a tensor message.
-            wait: The time to wait for another thread's poll to deliver the message, in seconds.
-        """
-        key = (kind, worker.key, worker.id, run, replica, cursor, part)
+        """Return a worker's message about a step."""
+        key = (kind, worker.key, worker.id, run, replica, cursor)
         with self._lock:
-            signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
-        return cast("Signed[M] | None", signed)
+            return cast("Signed[M] | None", self._steps.messages.get(key))
 
     def read_local_step(self, plan: ReplicaPlan, members: Sequence[Lease], cursor: int) -> list[RoundEvent]:
         """Return the messages of a pipeline's workers about one local step, and the pipeline's stops, in their order.
@@ -135,8 +119,8 @@ class Feed:
         """
         keys: list[tuple[object, ...]] = [(VerifierStopMessage, plan.run, struck) for struck in (None, *plan.members)]
         for member in members:
-            keys.append((LocalStepMessage, member.key, member.id, plan.run, plan.replica, cursor, None))
-            keys.append((StopMessage, member.key, member.id, plan.run, plan.replica, plan.cursor, None))
+            keys.append((LocalStepMessage, member.key, member.id, plan.run, plan.replica, cursor))
+            keys.append((StopMessage, member.key, member.id, plan.run, plan.replica, plan.cursor))
         with self._lock:
             return cast("list[RoundEvent]", self._steps.list_in_order(keys))
 
@@ -146,7 +130,7 @@ class Feed:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
     def has_signed_twice(self, worker: Lease) -> bool:
-        """Return whether a worker has signed conflicting updates for one step, as when it runs twice."""
+        """Return whether a worker has signed conflicting updates for one round, as when it runs twice."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 
@@ -188,15 +172,14 @@ class Feed:
         if message.job != self._job_id or self._is_recorded(message):
             return
         if isinstance(message, StepMessage):
-            part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
             # The key includes the replica, whose cursor decides when a message is obsolete. So a message and its
             # ignored duplicates always become obsolete together.
             step = (signed.signer, message.worker, message.run, message.replica, message.cursor)
             # A pipeline's stages do not read each other's `DivergedMessage`, and must count the same local steps.
             is_counted = isinstance(message, LocalStepMessage | StopMessage)
-            if (DivergedMessage, *step, None) in self._steps.messages and not is_counted:
+            if (DivergedMessage, *step) in self._steps.messages and not is_counted:
                 return  # Otherwise the verifier's verdict would depend on when it has read the feed.
-            key = (type(message), *step, part)
+            key = (type(message), *step)
             is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))

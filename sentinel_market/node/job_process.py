@@ -28,11 +28,10 @@ from sentinel_market.engine.conformance.self_test import COMPILE_SECONDS, requir
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Microbatch
-from sentinel_market.engine.values.distinct_rows import count_distinct_rows
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates.memory import RESIDENT
-from sentinel_market.estimates.workload import download_bytes
+from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.node import rank
 from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
 from sentinel_market.node.policy import ModelPolicy
@@ -108,16 +107,13 @@ class RemoteStage(Stage):
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         # A streamed stage runs the backward passes of all microbatches in this call.
-        [norm] = self._compute(rank.step_locally, lr, config, num_passes=self.parallel_microbatches)
+        norm, *_ = self._compute(rank.step_locally, lr, config, num_passes=self.parallel_microbatches)
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
         return norm
 
     def count_gradient_rows(self, config: TrainingConfig) -> int:
-        if len(self.process.rank_devices) > 1:  # No rank has the whole gradient of the adapters.
-            gradient = self.accumulated_gradient()
-            return sum(count_distinct_rows(spec.view(gradient)) for spec in self.specs if spec.is_dense_matrix)
-        [num_rows] = self.process.call(rank.count_gradient_rows, self.key, config)
+        num_rows, *_ = self.process.call(rank.count_gradient_rows, self.key, config)
         return num_rows
 
     def pause_local_steps(self) -> None:
@@ -127,7 +123,8 @@ class RemoteStage(Stage):
         self.process.call(rank.resume_local_steps, self.key)
 
     def read_weights(self) -> Tensor:
-        [weights] = self.process.call(rank.read_weights, self.key)
+        weights, *_ = self.process.call(rank.read_weights, self.key)
+        assert weights is not None
         return weights
 
     def accumulated_gradient(self) -> Tensor:
@@ -170,7 +167,7 @@ class JobProcess:
         stage_class: type[RemoteStage] = RemoteStage,
     ) -> None:
         self.spec = spec
-        self.rank_devices = choose_rank_devices(spec, devices)
+        self.rank_devices = choose_rank_devices(spec, devices, role)
         self._indices = tuple(stages)
         self._role = role
         self._policy = policy
@@ -286,11 +283,14 @@ def max_pass_seconds(spec: JobSpec) -> float:
     return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * replay_seconds
 
 
-def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
-    """Return the device of each rank. The class fixes the tensor parallelism, and the owner chooses FSDP2."""
+def choose_rank_devices(spec: JobSpec, devices: Devices, role: rank.Role) -> list[str]:
+    """Return the device of each rank. The class fixes the tensor parallelism, and a worker's owner chooses FSDP2.
+
+    A verifier does not use FSDP2, because it replays another update on each of its devices.
+    """
     count = spec.compute_class.tensor_parallel
-    is_native_lora = not spec.compute_class.is_portable and spec.model.is_lora
-    if count == 1 and is_native_lora and not spec.training.has_local_steps:  # FSDP2 supports only these jobs.
+    is_native_lora = not spec.classes[-1].is_portable and spec.model.is_lora  # FSDP2 supports only these jobs.
+    if count == 1 and is_native_lora and role == "worker":
         count = devices.count
     return devices.rank_names(count)
 

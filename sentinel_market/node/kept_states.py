@@ -1,7 +1,7 @@
 """The training states that a worker keeps on its disk, so that no restart, sleep or new lease downloads them again.
 
-A state is the folder `JOB_ID/STAGE-STEPS`, with the consecutive parts of its checkpoint file. With local steps, the
-large parts are hard links to files that the worker has mapped anyway, so keeping them writes nothing.
+A state is the folder `JOB_ID/STAGE-STEPS`, with the consecutive parts of its checkpoint file. The large parts are
+hard links to files that the worker has mapped anyway, so keeping them writes nothing.
 
 A kept state is only a cache. It has no checksum, because `node.catch_up` compares the result with the chain's record.
 """
@@ -47,11 +47,10 @@ class KeptStates:
         """Return the size of one job's states, or by default of all."""
         return sum(path.stat().st_size for path in (self.folder / job_id).rglob("*") if path.is_file())
 
-    def find_steps(self, job_id: str, stage: int, *, recorded_steps: int) -> int | None:
-        """Return the steps of a stage's newest state that is not ahead of the job's records, or None."""
+    def find_steps(self, job_id: str, stage: int) -> int | None:
+        """Return the steps of a stage's kept state, or None."""
         names = [folder.name.removeprefix(f"{stage}-") for folder in (self.folder / job_id).glob(f"{stage}-*")]
-        kept_steps = [int(name) for name in names if name.isdecimal()]
-        return max((steps for steps in kept_steps if steps <= recorded_steps), default=None)
+        return max((int(name) for name in names if name.isdecimal()), default=None)
 
     def read(self, job_id: str, stage: int, steps: int, *, size: int) -> Checkpoint | None:
         """Return a read-only state whose vectors have `size` elements, or None if its files hold no such state."""
@@ -62,27 +61,18 @@ class KeptStates:
             log.warning("The kept state of step %d is damaged, so it is fetched again.", steps)
             return None
 
-    def write(self, job_id: str, stage: int, steps: int, *, parts: Sequence[Blob], recorded_steps: int) -> None:
-        """Keep a state, given as a whole file or as `Checkpoint.to_parts`. A failure of the disk is only logged.
-
-        The job's other states are deleted. If this one is ahead of the records, the newest recorded one stays.
-        """
+    def write(self, job_id: str, stage: int, steps: int, *, parts: Sequence[Blob]) -> None:
+        """Replace a job's state with a whole file or with `Checkpoint.to_parts`. A disk error is only logged."""
         target = self._locate(job_id, stage, steps)
         unfinished = target.with_name(_UNFINISHED)
-        previous_steps = self.find_steps(job_id, stage, recorded_steps=recorded_steps)
-        previous = None
-        if previous_steps is not None and previous_steps != steps:
-            previous = self._locate(job_id, stage, previous_steps)
+        shutil.rmtree(unfinished, ignore_errors=True)
         try:
-            for folder in target.parent.glob("*/"):
-                if folder != previous:
-                    shutil.rmtree(folder)
             unfinished.mkdir(parents=True, mode=0o700)
             for number, part in enumerate(parts):
                 write_or_link(unfinished / str(number), part)
+            for folder in set(target.parent.glob("*/")) - {unfinished}:
+                shutil.rmtree(folder)
             unfinished.rename(target)
-            if previous is not None and steps <= recorded_steps:
-                shutil.rmtree(previous)
         except OSError as error:
             shutil.rmtree(unfinished, ignore_errors=True)
             log.warning("The state of step %d is not kept: %s.", steps, describe_os_error(error, self.folder))
@@ -97,8 +87,8 @@ class KeptStates:
             if time.time() - (self.folder / job_id).stat().st_mtime > KEEP_DATA_SECONDS:
                 self.delete(job_id)
 
-    def make_room(self, job_id: str, needed: int, *, max_bytes: int) -> bool:
-        """Delete the oldest states of other jobs until a job's files fit, and return whether they do.
+    def make_room(self, job_id: str, needed: int, *, max_bytes: int) -> None:
+        """Delete the oldest states of other jobs until a job's files fit, unless they never would.
 
         Args:
             needed: The bytes of all files of that job, with the states that it has already.
@@ -107,13 +97,12 @@ class KeptStates:
         total = self.count_bytes()
         room = min(max_bytes, shutil.disk_usage(self.folder.parent).free + total)
         if needed > room:
-            return False
+            return
         excess = needed + total - self.count_bytes(job_id) - room
         for other in self.list_jobs():
             if excess > 0 and other != job_id:
                 excess -= self.count_bytes(other)
                 self.delete(other)
-        return True
 
     def _locate(self, job_id: str, stage: int, steps: int) -> Path:
         return self.folder / job_id / f"{stage}-{steps}"
@@ -123,11 +112,10 @@ def _join_parts(parts: Sequence[Blob], size: int) -> Checkpoint:
     """Invert `Checkpoint.to_parts` without a copy. Raises MalformedError."""
     vector_bytes = 4 * size
     sizes = [len(part) for part in parts[1:]]  # The first part is the header, which follows from the sizes.
-    if sizes not in ([8, vector_bytes, 0, vector_bytes], [8, vector_bytes, vector_bytes, vector_bytes]):
+    if sizes != [8, vector_bytes, 0, vector_bytes]:
         raise MalformedError("the files are not those of a checkpoint")
     step = int.from_bytes(parts[1], "little")
-    vectors = [from_buffer(part).view(torch.float32) if len(part) else torch.zeros(0) for part in parts[2:]]
-    first_moment, second_moment, weights = vectors
-    state = Checkpoint(weights=weights, first_moment=first_moment, second_moment=second_moment, step=step)
+    momentum, weights = (from_buffer(part).view(torch.float32) for part in (parts[2], parts[4]))
+    state = Checkpoint(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=step)
     state.require_valid()
     return state

@@ -1,7 +1,7 @@
 """Measures this machine for its listing: the trainer's benchmarks, its uplink and its free capacity.
 
-Workers and verifiers call `measure_machine` at startup. The result goes into their listing, and gives the step time
-from which they derive their minimum price.
+Workers and verifiers call `measure_machine` at startup. The result goes into their listing, from which submitters
+get their quotes.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _MIN_UPLINK: Final = 1000  # The unit is bit/s.
 _REMEMBERED_SECONDS: Final = 24 * 3600
 """Speeds are measured again after this time, because other programs may have slowed down the benchmarks."""
 _EAGER_SLOWDOWN: Final = 4
-"""On a GPU, eager portable kernels take about this many times as long as compiled ones. See `lab.bench.roofline`."""
+"""On a GPU, eager portable kernels take about this many times as long as compiled ones."""
 
 
 def choose_listed_devices(devices: Devices, role: ListedRole) -> Devices:
@@ -67,9 +67,9 @@ def measure_machine(
     class has changed. Only the disk is always measured, so that a higher limit takes effect at once.
 
     Args:
-        role: A verifier keeps the speeds that it last listed for the same device. Its price for a job follows from
-            its speeds, and must not rise between a quote and the job's end.
-        max_disk_bytes: The owner's limit for downloaded base models, and for a swarm's files.
+        role: A verifier keeps the speeds that it last listed for the same device. Its default price follows from
+            its speeds, and must not rise between a quote and the job's acceptance.
+        max_disk_bytes: The owner's limit for downloaded base models, and for a job's files.
 
     Raises:
         ConfigError: The device cannot train.

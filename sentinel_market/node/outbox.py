@@ -1,8 +1,7 @@
 """The queue through which a participant uploads the blobs and messages of one job to the coordinator.
 
-Uploads leave in order, except for *urgent* ones: the tensors for which another pipeline stage waits. Those are sent
-concurrently, and any other upload yields the uplink to them. While the coordinator refuses the next upload, the
-verifier's messages overtake it, so that no refusal can hold up the workers' pay.
+Uploads leave in order. While the coordinator refuses the next upload, the verifier's messages overtake it, so that no
+refusal can hold up the workers' pay.
 
 A coordinator that loses its storage starts a new feed with a new id. Each upload remembers the id of the feed that
 received it, so all are sent again after a loss.
@@ -15,7 +14,6 @@ import logging
 import threading
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
@@ -36,7 +34,7 @@ _LARGE_BLOB_BYTES: Final = 32 << 20
 _PERMANENT_REFUSALS: Final = (400, 410, 422)
 # These can last for ever, and concern only one upload: Payment Required, Conflict and Content Too Large.
 _LASTING_REFUSALS: Final = (402, 409, 413)
-# An upload yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
+# A transfer yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
 _MAX_YIELD_SECONDS: Final = 4.0
 
 
@@ -71,7 +69,6 @@ class _Upload:
     envelope: Envelope | None
     job_file: bytes | None
     label: object
-    is_urgent: bool
     may_overtake: bool
     evidence: Collection[str]
     is_active: bool = False
@@ -112,7 +109,6 @@ class Outbox:
         envelope: Envelope | None = None,
         job_file: bytes | None = None,
         sent_to: str | None = None,
-        is_urgent: bool = False,
         may_overtake: bool = False,
         evidence: Collection[str] = (),
     ) -> None:
@@ -124,7 +120,6 @@ class Outbox:
             envelope: A signed message.
             job_file: The contents of the job file.
             sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
-            is_urgent: Whether it has priority over the other uploads.
             may_overtake: Whether it is sent while the coordinator refuses an earlier upload.
             evidence: The digests of those blobs that are the tensors of evidence. They have a quota of their own.
                 If that is used up, the message is sent without them.
@@ -139,7 +134,6 @@ class Outbox:
                     envelope=envelope,
                     job_file=job_file,
                     label=label,
-                    is_urgent=is_urgent,
                     may_overtake=may_overtake,
                     evidence=evidence,
                     sent_to=sent_to,
@@ -177,17 +171,14 @@ class Outbox:
         with self._lock:
             return all(upload.sent_to is not None for upload in self._uploads if upload.label == label)
 
-    def upload_next(self, feed_id: str | None, *, is_urgent: bool = False, wait: float = 0.0) -> None:
-        """Send the next upload that this feed lacks, if one is due within `wait` seconds.
-
-        Args:
-            is_urgent: Which kind of upload to send. Any number of threads may send urgent ones.
+    def upload_next(self, feed_id: str | None, *, wait: float = 0.0) -> None:
+        """Send the next upload that this feed lacks, if one is due within `wait` seconds. Only one thread calls this.
 
         Raises:
             CoordinatorUnavailableError: The upload has failed, and should be tried again.
         """
         with self._lock:
-            upload = self._lock.wait_for(lambda: self._find_due(feed_id, is_urgent=is_urgent), wait)
+            upload = self._lock.wait_for(lambda: self._find_due(feed_id), wait)
             if upload is None:
                 return
             upload.is_active = True
@@ -201,26 +192,18 @@ class Outbox:
                     self._uploads.remove(upload)
                 self._lock.notify_all()
 
-    def yield_uplink(self, *, only_to_urgent: bool = False) -> None:
+    def yield_uplink(self) -> None:
         """Wait up to a few seconds while an upload is running. A less urgent transfer calls this between its chunks."""
-
-        def is_free() -> bool:
-            return not any(upload.is_active and (upload.is_urgent or not only_to_urgent) for upload in self._uploads)
-
         with self._lock:
-            self._lock.wait_for(is_free, _MAX_YIELD_SECONDS)
+            self._lock.wait_for(lambda: not any(upload.is_active for upload in self._uploads), _MAX_YIELD_SECONDS)
 
-    def _find_due(self, feed_id: str | None, *, is_urgent: bool) -> _Upload | None:
-        """Return the next upload to start. Those that are not urgent go in order, until one is refused."""
+    def _find_due(self, feed_id: str | None) -> _Upload | None:
+        """Return the next upload to start. They go in order, until one is refused."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
-        if unsent and unsent[0].refusal_number and not is_urgent:
+        if unsent and unsent[0].refusal_number:
             overtaking = [upload for upload in unsent[1:] if upload.may_overtake]
-            unsent = sorted([unsent[0], *overtaking], key=lambda upload: upload.refusal_number)
-        candidates = unsent if is_urgent else unsent[:1]
-        for upload in candidates:
-            if upload.is_urgent == is_urgent and not upload.is_active:
-                return upload
-        return None
+            return min([unsent[0], *overtaking], key=lambda upload: upload.refusal_number)
+        return next(iter(unsent), None)
 
     def _send(self, upload: _Upload, *, skip_stored: bool = True) -> None:
         try:
@@ -259,12 +242,11 @@ class Outbox:
             raise CoordinatorUnavailableError(
                 f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
             )
-        pause = None if upload.is_urgent else partial(self.yield_uplink, only_to_urgent=True)
         if digest not in upload.evidence:
-            self._coordinator.put_blob(self._job_id, data, pause=pause)
+            self._coordinator.put_blob(self._job_id, data)
             return
         try:
-            self._coordinator.put_blob(self._job_id, data, pause=pause, is_evidence=True)
+            self._coordinator.put_blob(self._job_id, data, is_evidence=True)
         except RequestRefusedError as error:
             if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 raise

@@ -29,7 +29,7 @@ from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import describe_shortage
 
 DEFAULT_MAX_DISK_BYTES: Final = 150 * 10**9
-"""The default is enough for a worker's files in a swarm of 4B parameters."""
+"""The default is enough for a worker's files in a job of 4B parameters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,14 +52,13 @@ class JobPolicy:
     """The price and the limits that the owner has set. Amounts are in base units.
 
     Attributes:
-        machine: This machine's measured speed and memory. Without it, the program takes any pay, and does not
-            advertise itself at the coordinator.
+        machine: This machine's measured speed and memory. Without it, the program does not advertise itself at the
+            coordinator, and a worker times no step before a claim.
         hourly_price: The pay that it asks for an hour of work.
-        has_default_price: Whether the owner has set no price. A worker then accepts less than it asks, and asks for
-            less if it slows down.
+        has_default_price: Whether the owner has set no price. A worker then accepts less than it asks.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files with the kept states.
+        max_disk_bytes: The disk quota of downloaded base models, and of a job's files with the kept states.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
         name: The name in the listing.
@@ -76,7 +75,7 @@ class JobPolicy:
     name: str = ""
 
     def __post_init__(self) -> None:
-        # Apply the bandwidth limit to `machine`, from which the listing and all estimates take their speeds.
+        # Apply the bandwidth limit to `machine`, from which the listing takes its speeds.
         limit = self.max_bandwidth
         if self.machine is not None and limit is not None:
             speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}
@@ -146,7 +145,7 @@ class JobPolicy:
         """Raise JobUnavailableError unless a job's files fit into the program's directory and the cache folder.
 
         Args:
-            needed: The bytes of all files, with the temporary files of local steps.
+            needed: The bytes of all files, with the temporary files.
             present: The bytes of those temporary files that exist already, as a worker's kept state.
             stages: As in `temporary_disk_bytes`.
         """
@@ -161,7 +160,7 @@ class JobPolicy:
                 free = shutil.disk_usage(folder).free
             if size > free:
                 raise JobUnavailableError(describe_shortage("free disk", size, free))
-        if spec.is_swarm and needed > self.max_disk_bytes:
+        if needed > self.max_disk_bytes:
             raise JobUnavailableError(f"{describe_shortage('disk', needed, self.max_disk_bytes)}; raise --max-disk-gb")
 
 

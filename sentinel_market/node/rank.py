@@ -40,7 +40,7 @@ from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.memory import MemoryPlan, needs_activation_checkpointing, rank_device_bytes
 from sentinel_market.estimates.placement import make_stage, require_free_memory
-from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.node.memory import list_memory_plans
 from sentinel_market.node.policy import ModelPolicy, require_public_model
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError, JobUnavailableError, ProcessFailedError
@@ -167,7 +167,7 @@ def build_stage(
     Args:
         group: The value of `MemoryPlan.group`.
     """
-    reuse_freed_memory(of_any_size=is_cpu(_device) or not spec.is_swarm)  # A CPU also allocates activations.
+    reuse_freed_memory(of_any_size=is_cpu(_device))  # A CPU also allocates activations.
     if dist.is_initialized():
         from sentinel_market.engine.stages.sharding import ShardedStage
 
@@ -252,14 +252,14 @@ def resume_local_steps(key: int) -> None:
     _stages[key].resume_local_steps()
 
 
-def read_weights(key: int) -> Tensor:
+def read_weights(key: int) -> Tensor | None:
     _keep_layers(0)
-    return _stages[key].read_weights()
+    return _stages[key].read_weights() if _is_first_rank() else None
 
 
 def accumulated_gradient(key: int) -> Tensor | None:
     _keep_layers(0)
-    gradient = _stages[key].accumulated_gradient()  # All ranks take part.
+    gradient = _stages[key].accumulated_gradient()
     _stages[key].zero_grad()  # A verifier's device then holds the gradient of only one stage.
     return gradient if _is_first_rank() else None
 

@@ -22,12 +22,11 @@ from sentinel_market.node.outbox import Outbox, read_blob
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec, require_current_version
-from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import (
     Message,
     ReportMessage,
     Signed,
-    TensorMessage,
     ValidationLossMessage,
     WorkerMessage,
     sign_message,
@@ -46,8 +45,6 @@ RETRY_SECONDS: Final = 1.0
 _QUIET_POLLS: Final = 10
 """While the coordinator reports no change of the job, the chain is read only once in this many polls."""
 FLUSH_SECONDS: Final = 60.0
-# This many tensors are uploaded at a time, so that one uses the link while another waits for a round trip.
-_TENSOR_UPLOADS: Final = 2
 
 
 def require_job_file(participant: Participant, job: Job) -> JobSpec:
@@ -75,6 +72,7 @@ class JobSession:
 
     Args:
         topic: The topic of the messages to follow, until `follow` changes it. A verifier follows all.
+        worker: A worker's own lease, with which the session reads fewer slots. See `poll_job`.
 
     Attributes:
         snapshot: The job on the chain. A thread replaces it, so read it once for each decision.
@@ -86,11 +84,20 @@ class JobSession:
         RecoverableError: The chain or the coordinator does not answer at the start.
     """
 
-    def __init__(self, participant: Participant, job_id: str, spec: JobSpec, *, topic: str | None = None) -> None:
+    def __init__(
+        self,
+        participant: Participant,
+        job_id: str,
+        spec: JobSpec,
+        *,
+        topic: str | None = None,
+        worker: LeaseId | None = None,
+    ) -> None:
         self.participant = participant
         self.job_id = job_id
         self.spec = spec
-        self.snapshot = poll_job(participant.chain, job_id, spec, previous=None)
+        self._worker = worker
+        self.snapshot = poll_job(participant.chain, job_id, spec, previous=None, worker=worker)
         self.record_seen_at: float | None = None
         self.feed = self._open_feed(topic)
         self.outbox = Outbox(participant.coordinator, job_id, participant.directory / job_id)
@@ -104,10 +111,7 @@ class JobSession:
         self._failure: Exception | None = None
 
     def __enter__(self) -> Self:
-        tasks: list[Callable[[], None]] = [self._poll_chain, self._upload]
-        if self.spec.parallelism.stages > 1:
-            tasks += [partial(self._upload, is_urgent=True)] * _TENSOR_UPLOADS
-        for task in tasks:
+        for task in (self._poll_chain, self._upload):
             threading.Thread(target=self._repeat, args=(task,), daemon=True).start()
         self._start_polling(self.feed)
         return self
@@ -165,14 +169,7 @@ class JobSession:
             evidence = {digest_blob(blob) for blob in blobs} - set(message.blobs)  # The message needs its index.
         # A worker's steps build on each other, and the last loss tells the submitter that the results have arrived.
         keeps_order = isinstance(message, WorkerMessage | ValidationLossMessage)
-        self.outbox.add(
-            label,
-            blobs=blobs,
-            envelope=signed.envelope,
-            is_urgent=isinstance(message, TensorMessage),
-            may_overtake=not keeps_order,
-            evidence=evidence,
-        )
+        self.outbox.add(label, blobs=blobs, envelope=signed.envelope, may_overtake=not keeps_order, evidence=evidence)
         return signed
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> None:
@@ -277,7 +274,7 @@ class JobSession:
             # A claim that the coordinator has not announced may have moved these times, and an end is final.
             if (later.is_closed, later.has_ended) == (job.is_closed, job.has_ended):
                 return replace(previous, job=later)
-        snapshot = poll_job(chain, self.job_id, self.spec, previous=previous)
+        snapshot = poll_job(chain, self.job_id, self.spec, previous=previous, worker=self._worker)
         self._changed_block = changed_block
         self._quiet_polls = 0
         return snapshot
@@ -290,5 +287,5 @@ class JobSession:
         self._notify_hint()
         self.wake()
 
-    def _upload(self, *, is_urgent: bool = False) -> None:
-        self.outbox.upload_next(self.feed.id, is_urgent=is_urgent, wait=RETRY_SECONDS)
+    def _upload(self) -> None:
+        self.outbox.upload_next(self.feed.id, wait=RETRY_SECONDS)

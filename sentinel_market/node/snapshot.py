@@ -24,13 +24,16 @@ class JobSnapshot:
     """A job, and the plan of its current round.
 
     Attributes:
-        leases: The newest lease of each slot, and any older lease that is still in the plan.
+        read_at: The time of the block that was read. A session may move `job.time` on without a read.
+        leases: The newest lease of each slot, and any older lease that is still in the plan. For a worker, the older
+            leases are only those of its own replica.
         paid_steps: The steps that records have listed for each lease since this program began to follow the job.
         recent_records: The newest few records, oldest first.
-        laggards: The workers that these records ask to leave a swarm. See `protocol.laggards`.
+        laggards: The workers that these records ask to leave. See `protocol.laggards`.
     """
 
     job: Job
+    read_at: int
     plan: RoundPlan
     leases: Mapping[LeaseId, Lease]
     paid_steps: Mapping[LeaseId, int]
@@ -38,8 +41,13 @@ class JobSnapshot:
     laggards: AbstractSet[LeaseId]
 
 
-def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:
+def poll_job(
+    chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None, worker: LeaseId | None = None
+) -> JobSnapshot:
     """Read a job at the newest confirmed block, reusing the unchanged parts of the previous snapshot.
+
+    Args:
+        worker: A worker's own lease. Then only the slots of its replica are read again, as in `Market.refresh_job`.
 
     Raises:
         ChainUnavailableError: The chain does not answer.
@@ -49,13 +57,16 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
     block = chain.confirmed_block()
     if previous is not None and previous.job.block == block:
         return previous
-    job = chain.market.get_job(job_id, block=block)
+    if previous is None or worker is None:
+        job = chain.market.get_job(job_id, block=block)
+    else:
+        slots = {lease.slot for lease in (worker, *_list_members(previous.plan, worker))}
+        job = chain.market.refresh_job(previous.job, slots, since=previous.read_at, block=block)
 
     paid_steps = Counter(previous.paid_steps if previous else {})
     recent = list(previous.recent_records if previous else ())
     if previous is None:
-        if spec.round_kind.merges_updates:
-            recent = list(islice(chain.market.iter_records(job), NUM_RECENT_RECORDS))[::-1]
+        recent = list(islice(chain.market.iter_records(job), NUM_RECENT_RECORDS))[::-1]
         plan = plan_round(job_id, spec, chain.market.newest_record(job), job.newest_record)
     elif previous.plan.parent == job.newest_record:  # There is no new record.
         plan = previous.plan
@@ -68,9 +79,15 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
         recent = (recent + records)[-NUM_RECENT_RECORDS:]
         paid_steps.update(count_steps_by_lease(records))
 
-    leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
+    if previous is not None and worker is not None and plan is not previous.plan:
+        job = _read_newly_paid(chain, job, paid_steps)
+    for member in _list_members(plan, None):
+        if not job.has_lease(member):
+            raise MalformedError(f"the roster of the newest record names {member}, which nobody has claimed")
+    leases = _read_leases(chain, job, _list_members(plan, worker), known=previous.leases if previous else {})
     return JobSnapshot(
         job=job,
+        read_at=job.time,
         plan=plan,
         leases=leases,
         paid_steps=paid_steps,
@@ -79,22 +96,33 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
     )
 
 
+def _list_members(plan: RoundPlan, worker: LeaseId | None) -> Sequence[LeaseId]:
+    """Return the leases of a worker's replica, which it may lack. For None, return those of all replicas."""
+    if worker is None:
+        return [member for replica in plan.replicas for member in replica.members]
+    replica = plan.find_replica(worker)
+    return () if replica is None else replica.members
+
+
+def _read_newly_paid(chain: ChainClient, job: Job, paid_steps: Mapping[LeaseId, int]) -> Job:
+    """Read each lease once more after its first recorded step, so that the job shows which leases have earned pay."""
+    slots = {lease.id.slot for lease in job.holders.values() if paid_steps.get(lease.id) and not lease.earned}
+    return chain.market.refresh_job(job, slots, since=job.time, block=job.block) if slots else job
+
+
 def _read_leases(
-    chain: ChainClient, job: Job, plan: RoundPlan, *, known: Mapping[LeaseId, Lease]
+    chain: ChainClient, job: Job, members: Sequence[LeaseId], *, known: Mapping[LeaseId, Lease]
 ) -> dict[LeaseId, Lease]:
-    """Return the newest lease of each slot, and the older ones that are still members of the plan."""
+    """Return the newest lease of each slot, and the older ones among `members`."""
     leases = {slot.newest.id: slot.newest for slot in job.slots if slot.newest is not None}
-    for replica in plan.replicas:
-        for member in replica.members:
-            if member in leases:
-                continue
-            if not job.has_lease(member):
-                raise MalformedError(f"the roster of the newest record names {member}, which nobody has claimed")
-            lease = known.get(member)
-            # A copy from an earlier poll is reused only if it already shows that the lease has ended.
-            if lease is None or lease.ends_at > job.time:
-                lease = chain.market.get_lease(job.id, member, block=job.block)
-            leases[member] = lease
+    for member in members:
+        if member in leases:
+            continue
+        lease = known.get(member)
+        # A copy from an earlier poll is reused only if it already shows that the lease has ended.
+        if lease is None or lease.ends_at > job.time:
+            lease = chain.market.get_lease(job.id, member, block=job.block)
+        leases[member] = lease
     return leases
 
 

@@ -13,15 +13,13 @@ class Trigger(StrEnum):
     """The check that led the verifier to refuse a step.
 
     Attributes:
-        QUALIFYING_STEP: A lease's first step is always audited, to show that its machine reproduces the compute class.
         EMA_CHECK: The EMA check flagged the step as an outlier.
         RULE: The step broke a rule that every honest step follows.
-        RANDOM_AUDIT: The draw selected the step, or a swarm's pay period has kept it.
-        LEFT_OUT: A swarm's merge left the update out, and no other update raised the loss as much.
-        FOLLOW_UP: The worker was already accused, or a later stage could not use the worker's output.
+        RANDOM_AUDIT: A pay period has kept the update.
+        LEFT_OUT: The merge left the update out, and no other update raised the loss as much.
+        FOLLOW_UP: A stage has reported NaN or Inf, which a neighbour's false tensor can cause.
     """
 
-    QUALIFYING_STEP = "qualifying step"
     EMA_CHECK = "EMA check"
     RULE = "rule"
     RANDOM_AUDIT = "random audit"
@@ -48,7 +46,7 @@ class Cause(StrEnum):
     NO_UPDATE = auto()
     STRUCK = auto()
 
-    # The worker adds too little to a swarm.
+    # The worker adds too little to the job.
     LAGGARD = auto()
 
     # The job cannot go on, and no worker is to blame.

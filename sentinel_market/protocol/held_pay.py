@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, Position
 from sentinel_market.protocol.status import SeenStatus
@@ -16,9 +15,7 @@ from sentinel_market.protocol.waits import find_verifier_status, shorten_reason
 from sentinel_market.utils.text import format_duration, short_address
 
 MAX_HELD_SECONDS: Final = 2 * MAX_PERIOD_SECONDS
-"""A swarm's held pay is overdue after this time without a settlement. A due pay period may wait for its replay."""
-MAX_SOLO_HELD_SECONDS: Final = 3600
-"""The same for a single replica, whose verifier settles right after each record."""
+"""Held pay is overdue after this time without a settlement. A due pay period may wait for its replay."""
 OVERDUE_SECONDS: Final = 86_400
 """After a job's end, all its held pay is late when none was settled for this long."""
 _LAST_RESORT: Final = "Held pay does not expire, and the network's owner can release it after the job."
@@ -52,13 +49,9 @@ def explain_held_pay(
     return PayWait(f"At the job's pace so far, the held pay is due for its audit within {format_duration(seconds)}.")
 
 
-def is_overdue(job: Job, position: Position, spec: JobSpec | None = None) -> bool:
-    """Return whether some of an account's held pay should have been settled by now.
-
-    The chain does not show a job's kind of round, so without the job file every job gets the time of a swarm.
-    """
-    limit = MAX_HELD_SECONDS if spec is None or spec.round_kind.has_pay_periods else MAX_SOLO_HELD_SECONDS
-    return position.steps.held > 0 and job.time - position.held_since > limit
+def is_overdue(job: Job, position: Position) -> bool:
+    """Return whether some of an account's held pay should have been settled by now."""
+    return position.steps.held > 0 and job.time - position.held_since > MAX_HELD_SECONDS
 
 
 def _find_obstacle(

@@ -1,4 +1,4 @@
-"""The workers that add too little to a swarm, and are asked to leave it.
+"""The workers that add too little to a job, and are asked to leave it.
 
 The workers and the verifier both call `find_laggards` on the chain's records, so the request to leave needs no message.
 """
@@ -33,8 +33,6 @@ def find_laggards(spec: JobSpec, records: Sequence[RoundRecord]) -> set[LeaseId]
 
 def max_step_seconds(spec: JobSpec) -> float:
     """Return the longest time of a step with which a worker can expect to keep its slot."""
-    if not spec.round_kind.merges_updates:
-        return spec.rounds.step_seconds
     # A round lasts up to twice its stated time. In that time, the worker must reach a tenth of the median's steps.
     min_steps = math.ceil(2 * spec.usual_update_steps / MAX_SLOWDOWN)
     return 2 * spec.rounds.seconds / min_steps

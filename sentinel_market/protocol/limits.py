@@ -11,13 +11,8 @@ from sentinel_market.utils.blobs import JsonModel
 
 STALL_TIMEOUT_SECONDS: Final = 3600
 """The base of `max_wait_seconds`. It also caps the default timeout, and the time limit of a pass."""
-MAX_ROUND_SECONDS: Final = 1800
-"""The longest round without local steps. It bounds how long a leaving worker must stay, and the wait for its pay."""
-MAX_LOCAL_ROUND_SECONDS: Final = 4 * 3600
-"""The longest round with local steps. Such a round amortizes the transfers of an 8B model.
-
-It can exceed `MAX_ROUND_SECONDS` because a worker may leave after any local step.
-"""
+MAX_ROUND_SECONDS: Final = 4 * 3600
+"""The longest round. It amortizes the transfers of an 8B model, and a worker may leave after any of its steps."""
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
 MAX_STEP_TENSORS: Final = 1 << 16
@@ -37,14 +32,9 @@ class StorageCaps(JsonModel):
 DEFAULT_CAPS: Final = StorageCaps()
 
 
-def max_round_seconds(local_steps: int) -> int:
-    """Return the longest round that a job may have."""
-    return MAX_LOCAL_ROUND_SECONDS if local_steps > 1 else MAX_ROUND_SECONDS
-
-
-def max_wait_seconds(round_seconds: int, local_steps: int) -> int:
+def max_wait_seconds(round_seconds: int) -> int:
     """Return the longest time that a job may plan for one audit, or for the merge and the record of a round.
 
-    An update of local steps has up to twice the steps of a usual round, and the verifier may be slower than a worker.
+    An update has up to twice the steps of a usual round, and the verifier may be slower than a worker.
     """
-    return STALL_TIMEOUT_SECONDS + (3 * round_seconds if local_steps > 1 else 0)
+    return STALL_TIMEOUT_SECONDS + 3 * round_seconds

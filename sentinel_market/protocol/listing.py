@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from sentinel_market.engine.config.spec import ComputeClass, Digest
-from sentinel_market.estimates.hardware import MIN_RATE, Bytes, Hardware, Rate
+from sentinel_market.estimates.hardware import MAX_RATE, MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address
 from sentinel_market.protocol.messages import PrintableText
@@ -30,6 +30,7 @@ MAX_PRIVATE_SUBMITTERS: Final = 32
 MAX_OPEN_JOBS: Final = 4096
 MAX_DEVICES: Final = 16
 MAX_ROUND_TRIP_MS: Final = 60_000
+_DOWNLINK_PER_UPLINK: Final = 5
 _NAME_PATTERN: Final = r"^([A-Za-z0-9]([A-Za-z0-9 ._-]{0,30}[A-Za-z0-9])?)?$"
 _ADDRESS_LOOKALIKE: Final = re.compile(r"(?<![a-z0-9])[0o]x[0-9a-f]{2}|0x[0-9a-f]{4}", re.IGNORECASE)
 
@@ -76,6 +77,11 @@ class Machine(Hardware):
         """Ignore a portable class that has no speed, because every estimate divides by the speed."""
         has_speed = info.data.get("portable_flops", 0) >= MIN_RATE
         return tuple(item for item in classes if has_speed or not item.is_portable)
+
+    @property
+    def downlink(self) -> int:
+        """Its assumed download speed, in bits per second. Only the uplink is measured."""
+        return min(_DOWNLINK_PER_UPLINK * self.uplink, self.max_downlink or MAX_RATE)
 
     def class_flops(self, compute_class: ComputeClass) -> int:
         """Return its FLOP/s in one of its classes, at the default precision of that class."""

@@ -136,7 +136,7 @@ def _to_tuples(value: Any) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Terms:
-    """The immutable terms of a posted job. See contracts/libraries/JobTerms.sol.
+    """The immutable terms of a posted job. See contracts/interfaces/Types.sol.
 
     Attributes:
         job_file: The digest of the job file, which describes the training.

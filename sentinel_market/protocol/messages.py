@@ -3,7 +3,7 @@
 Messages hold no tensors, only the digests of their blobs.
 
     workers send:          UpdateMessage, DivergedMessage, QualifyingStepMessage
-    a pipeline also sends: LocalStepMessage and StopMessage with local steps, and TensorMessage without them
+    a pipeline also sends: LocalStepMessage and StopMessage
     the verifier sends:    RoundMessage, AuditMessage, ReportMessage, ValidationLossMessage, GenerationMessage,
                            VerifierStopMessage
     a judge, which is any other admitted verifier, answers a report with a RulingMessage
@@ -88,7 +88,7 @@ def encode_ema_value(value: float) -> int:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class ClaimDigests:
-    """The digests of all inputs and outputs of one step. See `verification.claims.StepClaim`.
+    """The digests of all inputs and outputs of one update. See `verification.claims.StepClaim`.
 
     The worker signs them, so it cannot later deny any tensor that an audit reads.
 
@@ -97,17 +97,13 @@ class ClaimDigests:
         setup: The digest of the model, the stage and the training settings.
         batch: The digest of the tokens and targets.
         losses: The digest of the losses.
-        received: The digest of the activations and gradients that came from other pipeline stages.
-        sent: The digest of the activations and gradients that went to other pipeline stages.
     """
 
     compute_class: Digest
     setup: Digest
     weights: Digest
     batch: Digest
-    received: Digest
     losses: Digest
-    sent: Digest
     gradient: Digest
 
 
@@ -123,7 +119,7 @@ class StepEvidence(JsonModel):
 
     Attributes:
         message: The signed message in which the worker made its claim.
-        tensors: The digest of the blob from `verification.evidence.encode_evidence`.
+        tensors: The digest of its blob from `verification.evidence`.
     """
 
     message: Envelope
@@ -146,7 +142,7 @@ class WorkerMessage(_JobMessage):
 
 
 class QualifyingStepMessage(WorkerMessage):
-    """A swarm's newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`.
+    """A newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`.
 
     In a mixed job, a lease's first such message in the feed fixes the class of the lease.
     """
@@ -169,19 +165,17 @@ class StepMessage(WorkerMessage):
 
 
 class UpdateMessage(StepMessage):
-    """A worker publishes the gradient that its pipeline stage has computed in one step.
-
-    With local steps, the update is the pseudo-gradient of all of them, and `cursor` names the first step.
+    """A worker publishes the pseudo-gradient of its stage's local steps in a round. `cursor` names the first step.
 
     Attributes:
-        previous: The digest of the worker's previous update in this run, or of the record with which the run began.
-            After a pipeline's local steps, it is the digest of the worker's message about the last step that counts.
-        steps: The steps in the update, which are paid and audited. Without local steps, it is 1.
+        previous: The digest of the record with which the round began. In a pipeline, it is the digest of the worker's
+            message about the last step that counts.
+        steps: The steps in the update, which are paid and audited.
         claim: The digests of the step claim: the weights, the inputs and the outputs.
         blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses.
         audit_key: The address of the step's audit key (see `verification.proofs`). It is None if the quantized gradient
             is zero, because anybody could derive that key.
-        loss: The mean loss of the step. Only the last stage has one.
+        loss: The mean loss of the steps. Only the last stage has one.
         grad_norm: The self-reported norm of this stage's gradient before clipping. It is only logged.
         compute_ms: The self-reported compute time. Workers of similar speed are put into one pipeline.
     """
@@ -206,22 +200,8 @@ class UpdateMessage(StepMessage):
         return (self.blob,)
 
 
-class TensorMessage(StepMessage):
-    """A pipeline stage passes on one microbatch: its activation forward, or the gradient of its input backward."""
-
-    kind: Literal["tensor"] = "tensor"
-    direction: Literal["forward", "backward"]
-    microbatch: Uint16
-    claim: ClaimDigests
-    blob: Digest
-
-    @property
-    def blobs(self) -> tuple[str, ...]:
-        return (self.blob,)
-
-
 class DivergedMessage(StepMessage):
-    """The worker got NaN or Inf in this step, so it signs no result."""
+    """The worker got NaN or Inf in the round that begins at `cursor`, so it signs no update."""
 
     kind: Literal["diverged"] = "diverged"
 
@@ -481,7 +461,6 @@ class RulingMessage(_JobMessage):
 
 Message = (
     UpdateMessage
-    | TensorMessage
     | LocalStepMessage
     | StopMessage
     | VerifierStopMessage
@@ -514,13 +493,8 @@ EMPTY_TOPIC: Final = "none"
 
 
 def stage_topic(run: str, stage: int) -> str:
-    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, and its updates."""
+    """Return the topic of one stage's update in a run."""
     return f"{run}.{stage}"
-
-
-def topic_stage(topic: str) -> int:
-    """Return the stage of a `stage_topic`."""
-    return int(topic.rpartition(".")[2])
 
 
 def find_topic(message: Message, num_stages: int) -> str:
@@ -528,10 +502,7 @@ def find_topic(message: Message, num_stages: int) -> str:
     if isinstance(message, LocalStepMessage | StopMessage | VerifierStopMessage):
         return message.run  # All stages of a replica follow it.
     if isinstance(message, StepMessage):
-        stage = message.worker.slot % num_stages
-        if isinstance(message, TensorMessage):
-            stage += 1 if message.direction == "forward" else -1
-        return stage_topic(message.run, stage)
+        return stage_topic(message.run, message.worker.slot % num_stages)
     if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
     if isinstance(message, AuditMessage):

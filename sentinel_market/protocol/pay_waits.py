@@ -1,4 +1,4 @@
-"""Estimates how many pay periods a swarm replays, and how long its pay is held. `verification.periods` has the rules.
+"""Estimates how many pay periods a job replays, and how long its pay is held. `verification.periods` has the rules.
 
 All functions need only the job file, and no torch. They assume that the workers keep their slots and the planned pace.
 The accounts of a replica then keep the same update, so one replay closes a period of each. Times are in seconds.
@@ -19,13 +19,11 @@ SLOTS_PER_DEVICE: Final = 8
 
 
 def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
-    """Return the expected time from the start of a period's first update to the release of its pay, in a full swarm.
+    """Return the expected time from the start of a period's first update to the release of its pay, in a full job.
 
     Later updates of the period wait less. The first periods of a job are due together, so the last of them can wait up
-    to twice as long. A single replica is paid right after each record, so its result is 0.
+    to twice as long.
     """
-    if not spec.round_kind.has_pay_periods:
-        return 0
     num_rounds = count_rounds(spec, spec.parallelism.replicas)
     until_due = _count_period_rounds(spec) * _round_seconds(spec)
     # A period stays open until its replay begins, and the periods of all other replicas get their turn before it.
@@ -35,9 +33,7 @@ def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
 
 
 def settling_seconds(spec: JobSpec, num_devices: int = 1) -> int:
-    """Return the expected time from a full swarm's end to its last settlement. It is 0 for a single replica."""
-    if not spec.round_kind.has_pay_periods:
-        return 0
+    """Return the expected time from a job's end to its last settlement."""
     return math.ceil(math.ceil(spec.parallelism.replicas / num_devices) * replay_seconds(spec))
 
 
@@ -49,18 +45,18 @@ def replay_seconds(spec: JobSpec) -> float:
 
 
 def count_rounds(spec: JobSpec, num_staffed: int) -> int:
-    """Return the rounds of a swarm in which this many replicas work at the median worker's pace."""
+    """Return the rounds of a job in which this many replicas work at the median worker's pace."""
     return math.ceil(spec.training.steps / (num_staffed * spec.usual_update_steps))
 
 
 def count_periods(spec: JobSpec, num_staffed: int) -> int:
-    """Return the pay periods of all a swarm's replicas, if the verifier replays each as soon as it is due."""
+    """Return the pay periods of all replicas, if the verifier replays each as soon as it is due."""
     periods_per_replica = math.ceil(count_rounds(spec, num_staffed) / _count_period_rounds(spec))
     return min(num_staffed, spec.training.steps) * periods_per_replica
 
 
 def count_replays(spec: JobSpec, num_staffed: int, num_devices: int) -> int:
-    """Return the replays of a swarm's pay periods. A verifier that cannot keep up has fewer and longer periods."""
+    """Return the replays of a job's pay periods. A verifier that cannot keep up has fewer and longer periods."""
     job_seconds = count_rounds(spec, num_staffed) * _round_seconds(spec)
     before_end = int(num_devices * job_seconds / replay_seconds(spec))
     return min(count_periods(spec, num_staffed), before_end + num_staffed)
@@ -68,7 +64,7 @@ def count_replays(spec: JobSpec, num_staffed: int, num_devices: int) -> int:
 
 def list_priced_staffings(spec: JobSpec) -> range:
     """Return each number of working replicas for which the verifier's price must suffice."""
-    return range(spec.round_kind.priced_replicas(), spec.parallelism.replicas + 1)
+    return range(spec.min_replicas, spec.parallelism.replicas + 1)
 
 
 def _count_period_rounds(spec: JobSpec) -> int:

@@ -1,4 +1,4 @@
-"""A *pool* as contracts/Pools.sol stores it. Its *backers* pay for the job of its *organizer*.
+"""A *pool* as contracts/periphery/Pool.sol stores it. Its *backers* pay for the job of its *organizer*.
 
 If that job leaves money for more steps, a *successor* can continue it.
 
@@ -100,7 +100,7 @@ class Pool:
     """The on-chain state of a pool at one block.
 
     Attributes:
-        account: The contract that holds the pledges. It is the submitter of the jobs.
+        account: The address of the pool's contract, which holds the pledges. It is the submitter of the jobs.
         terms: The first job's terms. Their deadline counts from the posting.
         closes_at: Pledges are taken before this time.
         opened_block: The block with the job file and the proposal.
@@ -193,12 +193,12 @@ class Approval:
     """What the network's owner signs to give a successor another verifier or another stake.
 
     Attributes:
-        pool: The pool's number.
+        pool: The pool's address.
         predecessor: The id of the pool's newest accepted job. The approval is void once another job is accepted.
         verifier, stake, deposit: As in the successor's terms.
     """
 
-    pool: int
+    pool: str
     predecessor: str
     verifier: str
     stake: int
@@ -208,24 +208,24 @@ class Approval:
     def for_successor(cls, pool: Pool, terms: Terms) -> Approval:
         """Return the approval of a successor with these terms. Raises ConfigError if no job was accepted."""
         return cls(
-            pool=pool.number,
+            pool=pool.account,
             predecessor=_require_predecessor(pool).id,
             verifier=terms.verifier,
             stake=terms.stake,
             deposit=terms.deposit,
         )
 
-    def digest(self, chain_id: int, contract: str) -> str:
-        """Return the EIP-712 digest for the `Pools` contract at this address."""
+    def digest(self, chain_id: int) -> str:
+        """Return the EIP-712 digest in the pool's own domain."""
         members = struct_members(
-            pool="uint64",
             predecessor="bytes32",
             verifier="address",
             stake="uint96",
             deposit="uint96",
         )
         message = asdict(self) | {"predecessor": bytes.fromhex(self.predecessor)}
-        return hash_typed_data("Sentinel Pools", chain_id, contract, types={"Approval": members}, message=message)
+        pool = message.pop("pool")
+        return hash_typed_data("Sentinel Pool", chain_id, pool, types={"Approval": members}, message=message)
 
 
 def needs_approval(pool: Pool, terms: Terms) -> bool:

@@ -1,4 +1,4 @@
-"""The keys, digests and limits of the relay, which passes tensors between the stages of a pipeline with local steps.
+"""The keys, digests and limits of the relay, which passes tensors between the stages of a pipeline.
 
 A stage puts each activation or gradient under a `TensorKey`, and its neighbour gets it. A step's message signs only
 the digests, so no tensor enters the feed or the blob store.
@@ -76,18 +76,16 @@ def join_digests(digests: Iterable[str]) -> str:
 
 
 def max_tensor_bytes(spec: JobSpec) -> int:
-    """Return the size limit of a tensor. It equals `engine.steps.payloads.max_output_bytes`, but needs no model."""
+    """Return the size limit of a tensor. It needs no model."""
     rows, length = min(spec.training.microbatch_size, spec.training.batch_size), spec.model.seq_len
     shape = (rows, length, spec.model.dim)
     activation_bytes = max(boundary_bytes(in_class.training, shape, "forward") for in_class in spec.by_class)
-    return _HEADER_BYTES + activation_bytes + 4 * rows * length
+    return _HEADER_BYTES + activation_bytes
 
 
 def find_key_problem(spec: JobSpec, key: TensorKey) -> str | None:
     """Return why no step of a job has a tensor with this key, or None. The run and the cursor are not checked."""
     stages = range(spec.parallelism.stages)
-    if not spec.training.has_local_steps:
-        return "only a job with local steps uses the relay"
     if key.stage not in stages or key.receiver not in stages:
         return f"stage {key.stage} of {len(stages)} sends nothing {key.direction}"
     if key.microbatch not in range(spec.training.num_microbatches):

@@ -2,12 +2,13 @@
 
 The workers and the verifier each call `plan_round` on the latest record (the parent) and get the same plan, so no
 scheduler is needed. The verifier ends the round with `build_roster` and `build_record`. A roster is ordered by replica,
-then by stage. `job.RoundKind` has what differs between a single replica and a swarm.
+then by stage.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,63 +20,48 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
-"""A worker pauses after computing this long without pay, unless the job has long rounds."""
+"""A new worker leaves after computing this long without pay, unless the job has long rounds."""
 _UNRECORDED_ROUNDS: Final = 3
-"""The unpaid rounds that a worker allows: the round being checked, the round being computed, and one as a margin."""
+"""The unpaid rounds that a worker tolerates."""
 _MIN_UNRECORDED_STEPS: Final = 16
 _AWAITED_AUDITS: Final = 8
-"""Time limits allow for this many extra audits in a round, because draws and flags make their number vary."""
-_MAX_AUDIT_RATE: Final = 0.25
-"""The highest probability that a single replica's step is drawn, unless the job audits every step."""
+"""Time limits allow for this many extra audits in a round, because flags make their number vary."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """The step time assumed for a worker that has reported no time. Any reported time is shorter."""
 
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
-    """Return how many unpaid steps a worker does before pausing.
+    """Return how many unpaid steps a new worker tolerates before it leaves.
 
     That is a few rounds, capped at a fifth of the job, but always at least one update.
     """
-    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * spec.round_kind.round_steps())
+    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * spec.training.local_steps)
     return max(spec.training.local_steps, min(few_rounds, spec.training.steps // 5))
 
 
-def max_round_steps(spec: JobSpec) -> int:
-    """Return the most steps that one record pays to a replica."""
-    return min(spec.round_kind.round_steps(), max_unrecorded_steps(spec))
-
-
 def max_unrecorded_seconds(spec: JobSpec) -> int:
-    """Return how long a worker computes unpaid steps before pausing."""
+    """Return how much unpaid compute time a new worker tolerates before it leaves."""
     return max(MAX_UNRECORDED_SECONDS, _UNRECORDED_ROUNDS * spec.rounds.seconds)
 
 
 def max_stall_seconds(spec: JobSpec) -> int:
     """Return how long a worker stays in a job without a step or a payment, while the verifier checks a round."""
     rounds = spec.rounds
-    seconds = spec.max_wait_seconds + rounds.record_seconds
-    num_audits = _AWAITED_AUDITS
-    if not spec.round_kind.runs_ahead:
-        # The workers are idle during all audits of the round, and while a record without work waits a round's time.
-        num_audits += count_round_audits(spec)
-        seconds += rounds.seconds
-    return seconds + num_audits * rounds.audit_seconds
-
-
-def count_round_audits(spec: JobSpec) -> int:
-    """Return the audits for which a usual record may wait, including one flagged or last audit of each stage."""
-    if spec.round_kind.has_pay_periods:
-        num_replays = spec.parallelism.replicas if spec.audits_every_step else 0
-    else:
-        num_replays = int(audit_rate(spec) * spec.rounds.steps)
-    return spec.parallelism.stages * (1 + num_replays)
+    # A record without work waits a round's time.
+    return spec.max_wait_seconds + rounds.seconds + rounds.record_seconds + _max_audit_seconds(spec)
 
 
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     """Return the longest normal time between two records: a round, the timeout of a worker, and the audits."""
-    drop_seconds = max(spec.rounds.timeout_seconds, contact_seconds)
-    num_audits = _AWAITED_AUDITS + count_round_audits(spec)
-    return spec.round_kind.max_training_seconds() + drop_seconds + num_audits * spec.rounds.audit_seconds
+    rounds = spec.rounds
+    training_seconds = rounds.seconds + spec.update_seconds + 2 * rounds.record_seconds
+    return training_seconds + max(rounds.timeout_seconds, contact_seconds) + _max_audit_seconds(spec)
+
+
+def _max_audit_seconds(spec: JobSpec) -> int:
+    """Return how long a record may wait for audits. `rounds.audit_seconds` is the replay of one stage."""
+    num_replays = 1 + (spec.parallelism.replicas if spec.audits_every_step else 0)
+    return (_AWAITED_AUDITS + spec.parallelism.stages * num_replays) * spec.rounds.audit_seconds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,11 +69,9 @@ class ReplicaPlan:
     """The assignment of one replica in a round.
 
     Attributes:
-        run: The id of an unbroken series of steps by the same workers. A swarm starts a new run from each
-            merged checkpoint. A single replica's run continues until a worker changes.
+        run: The id of the steps that these workers take in this round.
         members: The worker of each stage.
-        previous: For each stage, the digest that the round's first update must name as its predecessor. That is
-            the last paid update if the run continues, and else the parent record.
+        parent: The digest of the parent record, which the update of a single stage names as its predecessor.
         cursor: The number of batches that this replica has read before the round.
         steps: The most steps that the round's record pays, at most the rest of the replica's share of the job.
         position: The steps that all replicas have done before this round, which set the learning rate.
@@ -96,7 +80,7 @@ class ReplicaPlan:
     replica: int
     run: str
     members: tuple[LeaseId, ...]
-    previous: tuple[str, ...]
+    parent: str
     cursor: int
     steps: int
     position: int = 0
@@ -147,21 +131,15 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     working = [] if record.last else choose_replicas(spec, record.roster, record.cursors)
     for replica in working:
         members = record.roster[replica * num_stages : (replica + 1) * num_stages]
-        continues_run = spec.round_kind.runs_ahead and tuple(work.worker for work in record.work) == members
-        if continues_run:
-            previous = tuple(work.newest_update for work in record.work)
-        else:
-            previous = (record_digest,) * num_stages
         remaining = len(spec.remaining_batches(replica, record.cursors[replica]))
-        run = make_run_id(job_id, "" if spec.round_kind.runs_ahead else record_digest, members)
         replicas.append(
             ReplicaPlan(
                 replica=replica,
-                run=run,
+                run=make_run_id(job_id, record_digest, members),
                 members=members,
-                previous=previous,
+                parent=record_digest,
                 cursor=record.cursors[replica],
-                steps=min(remaining, max_round_steps(spec)),
+                steps=min(remaining, spec.training.local_steps),
                 position=record.total_steps,
             )
         )
@@ -208,7 +186,7 @@ def number_step(spec: JobSpec, replica: int, cursor: int) -> int:
 
 
 def make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:
-    """Return `ReplicaPlan.run`. A single replica's run spans several records, so its `record_digest` is empty."""
+    """Return `ReplicaPlan.run`."""
     parts = [job_id, record_digest, [vars(member) for member in members]]
     return digest_blob(json.dumps(parts).encode())
 
@@ -233,7 +211,7 @@ def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaResult:
-    """The steps of a replica that the verifier has accepted, and the digest of each stage's newest accepted update."""
+    """The steps of a replica that the verifier has accepted, and the digest of each stage's update."""
 
     plan: ReplicaPlan
     steps: int
@@ -277,7 +255,7 @@ def build_roster(
 
     The fastest pipeline becomes the replica that has read the fewest batches. So a batch that was not merged is read in
     the next round, and the cursors stay close together even if some replicas have no workers.
-    A swarm that needs several replicas has an empty roster until it has `spec.min_replicas`.
+    A job that needs several replicas has an empty roster until it has `spec.min_replicas`.
 
     Args:
         cursors: The cursor of each replica in the record.
@@ -350,21 +328,14 @@ def build_record(
     )
 
 
-def audit_rate(spec: JobSpec) -> float:
-    """Return the probability that the verifier picks a given update for a random audit before its record."""
-    if spec.audits_every_step:
-        return 1.0
-    if spec.round_kind.has_pay_periods:  # A swarm's pay periods are audited after their records.
-        return 0.0
-    return min(spec.verification.num_audits / spec.training.steps, _MAX_AUDIT_RATE)
+def evaluation_part_size(spec: JobSpec) -> int:
+    """Return how many validation sequences a verifier evaluates at a time.
 
-
-def audited_share(spec: JobSpec) -> float:
-    """Return the expected share of a single replica's steps that the verifier draws, with the last audit of each round.
-
-    Qualifying steps, flagged steps and the audits of rounds that end early come on top.
+    The verifier evaluates one part for each step. A part is about a batch, or more if the evaluation would otherwise
+    last until the next evaluation is due. A part consists of whole passes, so its size does not affect the result.
     """
-    rate = audit_rate(spec)
-    round_steps = max_round_steps(spec)
-    # The last audit adds one step to a round, unless all of its steps were drawn already.
-    return rate + (1.0 - rate**round_steps) / round_steps
+    training = spec.training
+    pass_size = training.microbatch_size
+    num_parts = max(1, min(training.eval_steps, training.steps) // spec.parallelism.replicas)
+    min_passes = math.ceil(training.eval_sequences / (num_parts * pass_size))
+    return pass_size * max(1, min_passes, training.batch_size // pass_size)

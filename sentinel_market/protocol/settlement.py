@@ -1,8 +1,7 @@
 """Held pay and its settlements, as the contracts count them.
 
 A record pays nobody at once. It adds each account's steps to that account's *held* steps. The job's verifier then
-sends *settlements*, each of which decides the pay for some held steps. A single replica is audited before its record,
-and is settled right after it. In a swarm, each settlement decides one *pay period*: see `verification.periods`.
+sends *settlements*, each of which decides the pay for one *pay period*: see `verification.periods`.
 
 Steps are counted for each stage here, so their pay is always `steps * Terms.price`.
 """
@@ -16,7 +15,7 @@ from typing import Final
 NEVER: Final = 2**40 - 1
 """The contracts' time of an event that is not scheduled."""
 PERIODS_PER_SLOT: Final = 5
-"""A swarm's default `num_audits`. A pay period is then due when it has a fifth of the steps of one slot."""
+"""The default `num_audits`. A pay period is then due when it has a fifth of the steps of one slot."""
 MAX_PERIOD_SECONDS: Final = 3 * 86_400
 """A pay period is also due at this age."""
 OPEN_PERIODS_PER_SLOT: Final = 4
@@ -31,7 +30,7 @@ class Outcome(IntEnum):
         FAILED: The account's own step is false. The pay is *frozen*, until a slash *returns* it to the submitter.
         SPOILED: The first false stage of the pipeline was another account's, or the account has delivered no update
             for its steps. The pay is *burnt*.
-        DAMAGED: True steps no longer train the model. The pay is frozen.
+        DAMAGED: True steps no longer train the model. The verifier settles no steps with this outcome.
     """
 
     PASSED = 0

@@ -57,7 +57,7 @@ def derive_successor(
     min_rate = earlier.training.min_learning_rate
     if rate < reached_rate:
         min_rate = min(rate, round(min_rate * rate / reached_rate, 12))
-        start = replace(start, clears_momentum=first.training.has_local_steps)
+        start = replace(start, clears_momentum=True)
     warmup_steps = earlier.training.warmup_steps
     if not start.steps:
         warmup_steps = min(warmup_steps, steps)

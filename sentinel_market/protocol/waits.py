@@ -38,7 +38,7 @@ _SLOW_STEP_FACTOR: Final = 3
 class Wait(NamedTuple):
     """A job's status line, and whether the job is stalled. The line is None during training and after the end.
 
-    A swarm can train while some slots are vacant. `skips` then has a sentence for each reason why workers skip the job.
+    A job can train while some slots are vacant. `skips` then has a sentence for each reason why workers skip the job.
     """
 
     text: str | None = None
@@ -62,7 +62,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
     No record is due before a replica is complete. The first roster then has an hour, because the verifier may have to
-    queue the job and download its model. A swarm with local steps owes no record without `min_replicas` replicas.
+    queue the job and download its model. A job owes no record without `min_replicas` replicas.
 
     Args:
         spec: The job file, or None if the file cannot be read. Every record then gets an hour.
@@ -72,7 +72,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     if job.is_closed:
         return False
     now = job.time + halt
-    if spec is not None and not spec.round_kind.starts_with_all_replicas:
+    if spec is not None:
         claims = sorted(holder.claimed_at for holder in job.holders.values())
         if count_missing_workers(job, spec.min_replicas):
             return False
@@ -85,7 +85,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     if min(workers_by_stage(job)) == 0:
         return False
     limit = STALL_TIMEOUT_SECONDS
-    if spec is not None and spec.round_kind.qualifies_newcomers:  # The first roster waits for workers to qualify.
+    if spec is not None:  # The first roster waits for workers to qualify.
         limit += max(spec.rounds.seconds, spec.rounds.timeout_seconds)
     return now - max(holder.claimed_at for holder in job.holders.values()) > limit
 
@@ -126,7 +126,6 @@ def explain_wait(
                 step_seconds=step_seconds,
                 round_seconds=spec.rounds.seconds,
                 min_replicas=spec.min_replicas,
-                is_swarm=spec.is_swarm,
             )
         ]
         if reasons == [None] and any(slot.vacant for slot in job.slots):
@@ -148,7 +147,6 @@ def describe_wait(
     step_seconds: float = 0.0,
     round_seconds: int = 0,
     min_replicas: int = 1,
-    is_swarm: bool = False,
 ) -> str | None:
     """Return a status line for a waiting job, or None if the job is training or has ended.
 
@@ -156,7 +154,7 @@ def describe_wait(
         contact_seconds: The network's contact period.
         step_seconds: The line names a worker that is in contact only after a wait of this length.
         round_seconds: The job's stated time for a round.
-        min_replicas, is_swarm: See `JobSpec`.
+        min_replicas: See `JobSpec`.
     """
     if job.has_ended:
         return None
@@ -180,19 +178,16 @@ def describe_wait(
     if verifier.status.state != "working":
         return _describe_unready(verifier)
     awaited = list(verifier.status.awaited)
-    if is_swarm:
-        if job.rounds <= 1:
-            return "Waiting for the workers to qualify for the first round."
-        # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
-        paid = {worker for worker, lease in job.holders.items() if lease.earned}
-        paid_stages = {worker.slot % job.terms.stages for worker in paid}
-        if len(paid) >= min_replicas and len(paid_stages) == job.terms.stages:
-            awaited = [entry for entry in awaited if entry.worker in paid]
+    # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
+    paid = {worker for worker, lease in job.holders.items() if lease.earned}
+    paid_stages = {worker.slot % job.terms.stages for worker in paid}
+    if len(paid) >= min_replicas and len(paid_stages) == job.terms.stages:
+        awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
-        line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds, is_swarm=is_swarm)
+        line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds)
         if line:
             return line
-    return None
+    return "Waiting for the workers to qualify for the first round." if job.rounds <= 1 else None
 
 
 def find_verifier_status(job: Job, statuses: Iterable[SeenStatus]) -> SeenStatus | None:
@@ -312,7 +307,7 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: in
     wanted = "a worker" if stages == 1 else f"workers in {len(empty)} of {stages} pipeline stages"
     if min_replicas > 1:
         missing = count_missing_workers(job, min_replicas)
-        wanted = f"{missing} more of the {min_replicas * stages} workers that the swarm needs"
+        wanted = f"{missing} more of the {min_replicas * stages} workers that the job needs"
     sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}."]
     if not job.holders:
         sentences.append(f"If none comes, the job closes {_within(job.closes_at - job.time)}, with a refund.")
@@ -343,8 +338,6 @@ def _describe_awaited(
     statuses: Sequence[SeenStatus],
     contact_seconds: int,
     step_seconds: float,
-    *,
-    is_swarm: bool,
 ) -> str | None:
     """Return a line about a worker that the verifier waits for, or None if a normal step takes this long."""
     slot = awaited.worker.slot
@@ -364,7 +357,7 @@ def _describe_awaited(
         activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
-    elif is_swarm and not lease.earned:
+    elif not lease.earned:
         activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"

@@ -102,7 +102,7 @@ class PoolReview:
             raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
         if pool_needs_judges(self.spec) and not self.can_slash:
             raise ConfigError(
-                f"the verifier would refuse the swarm of pool {pool.number}, because this network does not slash in "
+                f"the verifier would refuse the job of pool {pool.number}, because this network does not slash in "
                 "its compute class; ask the organizer for a pool with another --compute-class"
             )
         fills_pool = amount >= pool.missing

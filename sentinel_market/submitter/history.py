@@ -35,7 +35,7 @@ from sentinel_market.protocol.messages import (
     ValidationLossMessage,
     collect_drops,
 )
-from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
+from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, plan_round
 from sentinel_market.protocol.settlement import Payroll, Position
 from sentinel_market.protocol.verdict import Verdict, judge_job, judge_run
 from sentinel_market.submitter.books import Books, read_books
@@ -45,13 +45,7 @@ from sentinel_market.submitter.doubts import (
     list_tainted_predecessors,
     list_trusted_records,
 )
-from sentinel_market.submitter.records import (
-    RecordedRound,
-    UnauditedSteps,
-    find_unaudited,
-    read_metrics,
-    read_recorded_metrics,
-)
+from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, find_unaudited, read_recorded_metrics
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
@@ -81,10 +75,9 @@ class RoundNotes:
 
 
 class _RecordedRun(NamedTuple):
-    """The worker of each stage of a run, the cursors of its recorded steps, and the number of rounds before it."""
+    """The plan of a replica whose update is recorded, and the number of rounds before that update."""
 
-    members: Sequence[LeaseId]
-    cursors: range
+    replica: ReplicaPlan
     rounds_before: int
 
 
@@ -105,8 +98,6 @@ class JobHistory:
         classes: The job's compute classes that each lease states in its updates.
         notes: The verifier's notes on the records, by the record's number.
         cases: The reports against the job's workers, with their rulings and slashes.
-        metrics: The loss and the other metrics that the workers state, by position. A single
-            replica's newest steps may not be recorded yet. A swarm has the mean of each round's merged updates.
     """
 
     def __init__(
@@ -128,7 +119,6 @@ class JobHistory:
         self._tainted_predecessors: list[Job] | None = None
         self.leases: dict[LeaseId, Lease] = {}
         self.classes: dict[LeaseId, set[ComputeClass]] = defaultdict(set)
-        self.metrics: dict[int, StepMetrics] = {}
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
         self._reports: dict[LeaseId, Signed[Message]] = {}  # by the accused
@@ -142,8 +132,8 @@ class JobHistory:
         self._checkpoints: set[tuple[int, str]] = set()  # (steps, digest) of each recorded checkpoint
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
-        self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
-        # A cache with the metrics of each round. A late update invalidates all rounds since the start of its run.
+        self._stated: dict[str, dict[int, StepMetrics]] = {}  # by run, and by stage
+        # A cache with the metrics of each round. A late update invalidates its round, and all later ones.
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._validation: dict[int, ValidationPoint] = {}  # by steps
         self._findings: dict[LeaseId, Finding] = {}  # by the accused
@@ -163,14 +153,11 @@ class JobHistory:
             self._read_feed()
             before = self._job_before_feed
             has_just_ended = self.job.rounds > before.rounds and self.job.has_ended
-            has_new_passes = self.spec.round_kind.has_pay_periods and self.passes != _count_passes(self.positions)
+            has_new_passes = self.passes != _count_passes(self.positions)
             if not has_just_ended and not has_new_passes:
                 break
         if self._tainted_predecessors is None and self.rounds:
             self._tainted_predecessors = list_tainted_predecessors(self.chain, self.coordinator, self.job, self.spec)
-        self.metrics = self.metrics_until(len(self.rounds))
-        for replica, cursors in self._open_steps():
-            self.metrics |= read_metrics(replica, cursors, self._stated)
 
     def _read_feed(self) -> None:
         job_before_feed = self.job
@@ -204,11 +191,9 @@ class JobHistory:
         return [round_.record for round_ in self.rounds]
 
     @property
-    def steps_seen(self) -> int:
-        """The recorded steps, and those that a single replica has published since."""
-        recorded = self.rounds[-1].record.total_steps if self.rounds else 0
-        published = sum(len(cursors) for _, cursors in self._open_steps())
-        return min(self.job.terms.steps, recorded + published)
+    def metrics(self) -> dict[int, StepMetrics]:
+        """Each round's mean of the loss and the other metrics that its workers state, at its last step's position."""
+        return self.metrics_until(len(self.rounds))
 
     @property
     def validation(self) -> list[ValidationPoint]:
@@ -238,7 +223,7 @@ class JobHistory:
     @cached_property
     def ledger(self) -> AuditLedger:
         """The audits that the records call for, and the proofs so far."""
-        return AuditLedger(self.job.id, self.spec)
+        return AuditLedger(self.spec)
 
     @property
     def due_records(self) -> int:
@@ -321,7 +306,7 @@ class JobHistory:
         return self.notes[round_.number].left_out if round_.number in self.notes else ()
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
-        """Return the metrics of the steps in the first `record` records."""
+        """Return the `metrics` of the first `record` records."""
         for round_ in self.rounds[len(self._round_metrics) :]:
             self._round_metrics.append(read_recorded_metrics(round_, self._stated))
         metrics: dict[int, StepMetrics] = {}
@@ -397,18 +382,6 @@ class JobHistory:
                 return drops[worker].describe() if worker in drops else ""
         return None
 
-    def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
-        """Yield the cursors that a single replica has published in the open round, up to the first gap."""
-        # In a swarm, only the record says which updates are merged.
-        if self._open_plan is None or self.job.has_ended or self.spec.round_kind.merges_updates:
-            return
-        for replica in self._open_plan.replicas:
-            cursor = replica.cursor
-            last_stage = len(replica.members) - 1
-            while last_stage in self._stated.get((replica.run, cursor), ()):
-                cursor += 1
-            yield replica, range(replica.cursor, cursor)
-
     def _read_chain(self) -> None:
         job = self.chain.market.get_job(self.job.id)
         if job.rounds < len(self.rounds):
@@ -454,9 +427,9 @@ class JobHistory:
             for worker in record.dropped:  # A record can also name a lease that has left.
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, record.digest())
-            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record, self.spec.round_kind.merges_updates))
+            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
             self.ledger.add_record(record)
-        self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
+        self._stated = {run: stages for run, stages in self._stated.items() if self._find_replica(run)}
 
     def _add_round(self, round_: RecordedRound) -> None:
         """Add a round that has its record, and read the messages that arrived before that record."""
@@ -464,10 +437,8 @@ class JobHistory:
         self._round_of_parent[round_.record.parent] = round_
         if round_.record.checkpoint != NO_CHECKPOINT:
             self._checkpoints.add((round_.record.total_steps, round_.record.checkpoint))
-        for replica in round_.plan.replicas:
-            cursors = round_.cursors(replica)
-            run = self._runs.get(replica.run, _RecordedRun(replica.members, cursors, round_.number - 1))
-            self._runs[replica.run] = run._replace(cursors=range(run.cursors.start, cursors.stop))
+        for replica in round_.paid_replicas:
+            self._runs[replica.run] = _RecordedRun(replica, round_.number - 1)
         waiting = list(self._waiting_messages)
         self._waiting_messages.clear()
         for message in waiting:
@@ -522,12 +493,11 @@ class JobHistory:
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
         """Keep an update's metrics if a worker of that step has signed it. Each worker's first version counts."""
         if self._is_from_member(signer, update):
-            members = self._find_members(update.run, update.cursor)
             self.classes[update.worker].update(
                 item for item in self.spec.classes if item.id == update.claim.compute_class
             )
-            stages = self._stated.setdefault((update.run, update.cursor), {})
-            stages.setdefault(members.index(update.worker), update.read_metrics())
+            stage = update.worker.slot % self.job.terms.stages
+            self._stated.setdefault(update.run, {}).setdefault(stage, update.read_metrics())
             if update.run in self._runs:
                 del self._round_metrics[self._runs[update.run].rounds_before :]
 
@@ -538,31 +508,27 @@ class JobHistory:
         except MalformedError:
             return
         update = signed.message
-        key = (update.worker, update.run, update.cursor, proof.signature is None)
+        key = (update.worker, update.run, proof.signature is None)
         is_expected = proof.verifier == self.job.terms.verifier and self._is_from_member(signed.signer, update)
-        # A swarm's worker can sign several versions of an update. Only one is kept, and the recorded one wins.
+        # A worker can sign several versions of an update. Only one is kept, and the recorded one wins.
         if is_expected and (key not in self._proofs or self.ledger.is_recorded(signed)):
             self._proofs[key] = proof, signed
             self.ledger.add_proof(proof, signed)
 
     def _is_from_member(self, signer: str, update: UpdateMessage) -> bool:
-        """Return whether a worker of an update's step has signed it."""
+        """Return whether an update fits the plan of its replica, and a worker of that replica has signed it."""
         lease = self.leases.get(update.worker)
-        return lease is not None and lease.key == signer and lease.id in self._find_members(update.run, update.cursor)
+        replica = self._find_replica(update.run)
+        if lease is None or replica is None:
+            return False
+        return lease.key == signer and lease.id in replica.members and update.cursor == replica.cursor
 
-    def _find_members(self, run: str, cursor: int) -> Sequence[LeaseId]:
-        """Return the worker of each stage of a step, or () if the step is neither recorded nor due soon."""
-        if run in self._runs and cursor in self._runs[run].cursors:
-            return self._runs[run].members
-        if self._open_plan is None:
-            return ()
-        for replica in self._open_plan.replicas:
-            # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. This history may not have
-            # read that record yet, so twice as many steps are allowed.
-            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.spec.round_kind.runs_ahead else 1
-            if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
-                return replica.members
-        return ()
+    def _find_replica(self, run: str) -> ReplicaPlan | None:
+        """Return the plan of a run, or None if the run is neither recorded nor in the open round."""
+        if run in self._runs:
+            return self._runs[run].replica
+        open_replicas = self._open_plan.replicas if self._open_plan else ()
+        return next((replica for replica in open_replicas if replica.run == run), None)
 
     def _add_verifier_message(self, signed: Signed[Message]) -> None:
         message = signed.message

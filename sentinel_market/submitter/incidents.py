@@ -7,18 +7,18 @@ from collections.abc import Mapping
 from typing import Final
 
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Finding
 from sentinel_market.protocol.rounds import number_step
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import RecordedRound, describe_steps
+from sentinel_market.submitter.records import RecordedRound, describe_updates
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, short_address
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
 
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 _FATES: Final = {
-    "frozen": "is frozen, because a replay found a false step or damaged weights. A slash returns it to the budget",
+    "frozen": "is frozen, because a replay found a false step. A slash returns it to the budget",
     "burnt": "is burnt, because its update was missing, or another stage of its pipeline was false",
     "returned": "has returned to the budget",
 }
@@ -33,7 +33,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
     notes = _describe_stages(history)
     findings = {finding.accused: finding for finding in history.findings}
     for finding in findings.values():
-        step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
+        step = describe_updates([(finding.replica, finding.cursor)], history.spec).capitalize()
         if history.job.terms.stages > 1:  # The replay of a pipeline finds the false step within an update.
             step = f"Step {number_step(history.spec, finding.replica, finding.cursor)}"
         accused_account = history.leases[finding.accused].worker
@@ -41,7 +41,7 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
     for round_ in history.rounds:
         notes += [f"Record {round_.number}: {line}" for line in _describe_strikes(history, round_)]
         for lease in round_.record.dropped:
-            drop = _describe_drop(history, round_.record, lease, findings.get(lease))
+            drop = _describe_drop(history, lease, findings.get(lease))
             notes.append(f"Record {round_.number}: {drop}")
     notes += _describe_first_late_round(history)
     for case in history.cases:
@@ -74,7 +74,7 @@ def _name_parties(note: str, names: Mapping[str, str]) -> str:
 
 
 def _describe_stages(history: JobHistory) -> list[str]:
-    """Say who has taken each stage of a single pipeline. A swarm's workers would flood the terminal."""
+    """Say who has taken each stage of a job's only pipeline. The workers of several would flood the terminal."""
     terms = history.job.terms
     if terms.stages == 1 or terms.replicas > 1:
         return []
@@ -113,23 +113,18 @@ def _describe_strikes(history: JobHistory, round_: RecordedRound) -> list[str]:
     return lines
 
 
-def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId, finding: Finding | None) -> str:
-    """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
+def _describe_drop(history: JobHistory, lease: LeaseId, finding: Finding | None) -> str:
+    """Describe the drop of a lease, with its reason and its burnt deposit."""
     drop_reason = history.drop_reason(lease) or ""
     if finding and finding.reason and finding.reason in drop_reason:
         drop_reason = ""  # The finding's own line has already given this reason.
-    text = describe_event(
+    return describe_event(
         "dropped",
         history.leases[lease].worker,
         slot=lease.slot,
         amount=history.burnt_deposits.get(lease, 0),
         reason=drop_reason,
     )
-    if finding and finding.replica < len(record.cursors):
-        num_discarded = finding.cursor - record.cursors[finding.replica]
-        if num_discarded > 0:
-            return f"{text} That discards {format_count(num_discarded, 'earlier step')} without pay."
-    return text
 
 
 def _describe_first_late_round(history: JobHistory) -> list[str]:

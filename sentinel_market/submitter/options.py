@@ -73,9 +73,8 @@ class Options(TrainOptions):
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot. In a swarm, a pay period is due once it has 1/N of a slot's steps, and 0 turns that "
-        "rule off. A single replica gets at most a quarter of its steps, plus one audit per round. Default: 5 in a "
-        "swarm. Otherwise 20, or 0 with a slow verifier.",
+        "Random audits per slot. A pay period is due once it has 1/N of a slot's steps, and 0 turns that rule off. "
+        "Default: 5.",
         group=_PARTIES,
         inherit="given",
         metavar="N",
@@ -90,7 +89,7 @@ class Options(TrainOptions):
     )
     price: Amount | None = option(
         None,
-        "Pay of a worker for a step. Default: what suitable workers ask, times 1.25 unless the job is mixed.",
+        "Pay of a worker for a step. Default: what suitable workers ask, times 1.25.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -105,7 +104,7 @@ class Options(TrainOptions):
     stake: Amount | None = option(
         None,
         "Stake that a worker reserves for a slot, from the network's minimum to the slot's whole pay. A slash takes "
-        "half. Default: that pay. A swarm asks at most a day's pay of the slot, or with local steps of its replica.",
+        "half. Default: that pay, but at most a day's pay of the slot's replica.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -113,25 +112,21 @@ class Options(TrainOptions):
 
     deadline_hours: Annotated[float, Field(gt=0, le=1_000_000)] | None = option(
         None,
-        "Time after which the job is closed. Default: ten times the estimate, plus 24 for a large dataset, and at "
-        "least 24. With local steps, 1.5 times the estimate for an eighth of the replicas, and at least 24.",
+        "Time after which the job is closed. Default: 1.5 times the estimate for an eighth of the replicas, and at "
+        "least 24.",
         group=_ROUNDS,
         inherit="never",
     )
-    round_steps: job.RoundSteps | None = option(
-        None, "Steps in a round of one replica. Default: amortizes its gas and audit.", group=_ROUNDS, inherit="given"
-    )
     round_seconds: job.RoundSeconds | None = option(
         None,
-        "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300. "
-        "A swarm's workers deliver by then. Its default is the fastest, or fits the given --local-steps. "
-        "A pool's swarm never ends a round sooner. Over 1,800 needs local steps.",
+        "Time limit of a round, by which its workers deliver their completed steps. A pool's job never ends a round "
+        "sooner. Default: fits the round's steps.",
         group=_ROUNDS,
         inherit="given",
     )
     step_seconds: job.Timeout | None = option(
         None,
-        "Time that a worker may take for a step. Default: ten times the estimate, and at least 30.",
+        "Time that a worker may take for a step. Default: ten times the estimate, and at least 30 for a round.",
         group=_ROUNDS,
         inherit="given",
     )
@@ -144,7 +139,7 @@ class Options(TrainOptions):
     checkpoint_steps: Steps | None = option(
         None,
         "Steps between checkpoint uploads. Default: they take about 5 % of the verifier's time. "
-        "With local steps, a swarm that is not full uploads after fewer.",
+        "A job with vacant slots uploads after fewer.",
         group=_ROUNDS,
         inherit="given",
     )
@@ -180,11 +175,6 @@ class Options(TrainOptions):
         metavar="OWNER/NAME",
     )
 
-    @property
-    def is_swarm(self) -> bool:
-        """Whether the job will be a swarm: it has several replicas, or asks for something that needs local steps."""
-        return self.replicas > 1 or (self.local_steps or 1) > 1 or self.optimizer == "muon" or self.bits == 1
-
     def _find_conflicts(self) -> Iterator[str]:
         yield from super()._find_conflicts()
         yield from self._find_pool_conflicts()
@@ -197,11 +187,6 @@ class Options(TrainOptions):
             )
         if self.bits == 32:
             yield "--bits is 32, with which the verifier cannot prove its audits; use --bits 8, or --local"
-        if self.round_steps is not None and self.is_swarm:
-            yield (
-                f"--round-steps is {self.round_steps}, but with replicas or local steps a round has one update of each "
-                "replica; use --local-steps instead"
-            )
 
     def _find_pool_conflicts(self) -> Iterator[str]:
         if not self.crowdfund:

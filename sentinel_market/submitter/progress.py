@@ -36,8 +36,6 @@ _SILENCE_SHARE: Final = 0.01
 """The verifier must be silent for at least this share of a job's planned time before we advise giving up on it."""
 _RESTART_SECONDS: Final = 120
 """A silent verifier gets at least this long to come back and settle."""
-_QUIET_SECONDS: Final = 30
-"""A single replica is settled right after its last record, so a shorter wait for that gets no status line."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
 
@@ -47,16 +45,15 @@ class JobProgress(TrainProgress):
     """The progress of a job. Its `notes` are about flags, drops, slashes and skips. Its `wait` names the awaited party.
 
     Attributes:
-        step: The steps that workers have published.
+        step: The steps that are in a record and in a checkpoint.
+        loss: The mean training loss of the newest round, or None if its last stage has not stated one.
         seconds_left: The estimate on the job's web page. It is None during a wait, and until a round is paid.
-        recorded: The steps that are in a record and in a checkpoint.
         paid: The earnings of the workers and the verifier, in base units.
         books: The released, held, frozen, burnt and returned pay, or None while the job cannot be read.
         verdict: Whether the job is a success, or None while it cannot be read.
         failure: The verifier's reason for ending the job early, or "". `JobHandle.follow` then raises it.
     """
 
-    recorded: int = 0
     paid: int = 0
     books: Books | None = None
     verdict: Verdict | None = None
@@ -69,14 +66,13 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
     steps_before = history.spec.start.steps
     progress = JobProgress(
         steps=steps_before + job.terms.steps,
-        step=steps_before + min(job.terms.steps, max(history.steps_seen, job.recorded_steps)),
-        recorded=steps_before + job.recorded_steps,
+        step=steps_before + job.recorded_steps,
         paid=job.paid,
         books=history.books,
         verdict=history.verdict,
         failure=history.failure,
         notes=(*describe_incidents(history), *wait.skips),
-        wait=_describe_settling(job, history.spec) or _add_advice(wait.text, history, statuses),
+        wait=_describe_settling(job) or _add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
     return add_metrics(progress, history.spec, history.metrics, history.validation, source=source)
@@ -94,7 +90,7 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     evaluation_seconds = 2 * spec.parallelism.stages * num_batches * spec.rounds.audit_seconds
     timeout = max(_LAST_LOSS_SECONDS, spec.rounds.timeout_seconds) + evaluation_seconds
     is_measured = any(point.steps == progress.steps for point in progress.validation)
-    return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + timeout
+    return progress.step == progress.steps and not is_measured and job.time < job.ends_at + timeout
 
 
 def is_settlement_overdue(job: Job) -> bool:
@@ -117,14 +113,10 @@ def find_settling_obstacle(chain: ChainClient, job: Job, statuses: Sequence[Seen
     return "its next settlement is overdue" if is_settlement_overdue(job) else None
 
 
-def _describe_settling(job: Job, spec: JobSpec) -> str | None:
+def _describe_settling(job: Job) -> str | None:
     """Return the status line of an ended job with held pay. It counts in tenths, so that it seldom changes."""
     if not job.is_over or job.is_settled:
         return None
-    if not spec.round_kind.has_pay_periods:
-        return (
-            "Waiting for the verifier's last settlement." if job.seconds_without_settlement > _QUIET_SECONDS else None
-        )
     tenths = math.ceil(10 * job.payroll.steps.held / (job.recorded_steps * job.terms.stages))
     return (
         f"Settling: up to {10 * tenths} % of the pay awaits its audits. "

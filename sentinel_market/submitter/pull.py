@@ -301,10 +301,8 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
     metrics = history.metrics_until(len(receipt.records))
     steps = receipt.records[-1].total_steps
     first_steps = next((record.total_steps for record in receipt.records if record.work), 0)
-    # A swarm has metrics only for the last step of each round.
-    first_logged_step = first_steps - 1 if receipt.spec.round_kind.merges_updates else 0
-    # If the coordinator has lost messages, the known steps may begin late or end early.
-    first = metrics.get(first_logged_step, {})
+    # If the coordinator has lost messages, the known rounds may begin late or end early.
+    first = metrics.get(first_steps - 1, {})
     last = metrics.get(steps - 1, {})
     provenance = _describe_provenance(history, receipt)
     if past.receipts:
@@ -371,9 +369,8 @@ def _describe_run(history: JobHistory, receipt: Receipt, past: _Past, source: Ru
         "peak learning rate": str(max(rates, default=spec.training.learning_rate)),
         "workers' pay": str(sum_books([*books, history.books])),
     }
-    unit = "round" if spec.training.has_local_steps else "step"
     first_losses = (
-        (f"loss in the first {unit}", "train/loss", ""),
+        ("loss in the first round", "train/loss", ""),
         ("validation loss before", "eval/loss", f", on {describe_coverage(spec, source)}"),
     )
     for title, curve, coverage in first_losses:

@@ -34,7 +34,7 @@ _OLDEST_VERSION: Final = 35
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateSigner:
-    """A worker's lease, its account, and the key that signed its gradients."""
+    """A worker's lease, its account, and the key that signed its updates."""
 
     worker: LeaseId
     account: Address
@@ -63,8 +63,8 @@ class Receipt(BaseModel):
         left_out_steps: The steps of those records that the merge has left out. The chain cannot confirm them.
         unaudited: Steps without the proof of an audit, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
-        audits: The verifier's owed and proven audits, which follow from the other fields. It is None for a swarm's
-            earlier checkpoint, because the chain does not say which records a settlement has covered.
+        audits: The verifier's owed and proven audits, which follow from the other fields. With random audits it is
+            None for an earlier checkpoint, because the chain does not say which records a settlement has covered.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
         predecessors: The receipts of the earlier jobs of its pool, oldest first. Each ends with its last record that
             is in this model, or with its acceptance if the run has discarded all its steps.
@@ -131,7 +131,7 @@ class Receipt(BaseModel):
                 f"This result lacks the proof of {format_count(self.audits.pending, 'audit')}, which it lists as not "
                 f"due yet. For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
-        if self.spec.round_kind.has_pay_periods and self.statement.payroll.steps.held:
+        if self.statement.payroll.steps.held:
             warnings.append(
                 f"Job {self.job_number} is not settled yet, so its last audits may still find false steps or damage. "
                 f"For its verdict, run `sentinel job pull {self.job_number} FOLDER` again later."
@@ -147,7 +147,7 @@ class Receipt(BaseModel):
         Raises:
             MalformedError: A proof is invalid.
         """
-        ledger = AuditLedger(self.job_id, self.spec)
+        ledger = AuditLedger(self.spec)
         for record in self.records:
             ledger.add_record(record)
         keys = {signer.worker: signer.key for signer in self.signers}
@@ -159,9 +159,8 @@ class Receipt(BaseModel):
                 ledger.add_proof(proof, update)
                 counted.append(proof)
         accounts = {signer.worker: signer.account for signer in self.signers}
-        owes_by_record = self.spec.audits_every_step or not self.spec.round_kind.has_pay_periods
         audits = None
-        if owes_by_record or self.steps == self.statement.recorded_steps:
+        if self.spec.audits_every_step or self.steps == self.statement.recorded_steps:
             audits = ledger.tally(self.statement.passes, accounts, due_records=self.due_records)
         return self.model_copy(update={"audits": audits, "proofs": tuple(counted)})
 
@@ -171,7 +170,7 @@ class Receipt(BaseModel):
         plan = plan_round(self.job_id, self.spec, None, first_parent)
         rounds = []
         for number, record in enumerate(self.records, start=1):
-            rounds.append(RecordedRound(number, plan, record, self.spec.round_kind.merges_updates))
+            rounds.append(RecordedRound(number, plan, record))
             plan = plan_round(self.job_id, self.spec, record, record.digest())
         return rounds
 

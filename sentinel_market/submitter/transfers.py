@@ -101,7 +101,7 @@ class ShardUpload:
                 log.warning("Job %d: the coordinator has lost shards of the data. Uploading them again.", job.number)
             record = market.newest_record(job)
             lowest_cursor = 0 if record is None else min(record.cursors, default=0)
-            first = list_shards(self._spec, self._corpus, range(1))  # New swarm workers are tested on batch 0.
+            first = list_shards(self._spec, self._corpus, range(1))  # New workers are tested on batch 0.
             self._pending = deque(first + list_remaining_shards(self._spec, self._corpus, lowest_cursor))
             self._counter = BlobCounter("Uploading the shards", len(self._pending))
         deadline = time.monotonic() + seconds

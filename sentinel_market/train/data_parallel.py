@@ -27,9 +27,8 @@ import torch.distributed as dist
 from sentinel_market.engine.compute.device import find_backend, is_cpu, use_loopback
 from sentinel_market.engine.conformance.self_test import prepare_child
 from sentinel_market.engine.steps.inputs import read_corpus
-from sentinel_market.engine.steps.step import StepCallback
-from sentinel_market.engine.values.batches import Batch
-from sentinel_market.train.device_trainer import DeviceTrainer, ReplicaUpdate, StageGradients, TrainerSetup
+from sentinel_market.engine.steps.round import StepCallback
+from sentinel_market.train.device_trainer import DeviceTrainer, ReplicaUpdate, Rows, StageGradients, TrainerSetup
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, ask_parent
 from sentinel_market.utils.mapped import Blob
@@ -79,7 +78,7 @@ class Peers:
         """Abort the collectives, and kill the peers. A second call does nothing."""
         self._cleanup.close()
 
-    def compute(self, trainer: DeviceTrainer, batch: Batch, after_local_step: StepCallback) -> list[ReplicaUpdate]:
+    def compute(self, trainer: DeviceTrainer, batch: Rows, after_local_step: StepCallback) -> list[ReplicaUpdate]:
         """Compute the first device's batch while each peer computes its own, and return all updates by rank.
 
         Raises:

@@ -49,11 +49,11 @@ class LocalRun:
 
     Args:
         folder: The output folder. The run saves its state there, and resumes from a state that is there already.
-        show: Called with the progress after each local step, because `train` yields only between a swarm's rounds.
+        show: Called with the progress after each local step, because `train` yields only between rounds.
 
     Attributes:
-        metrics: The metrics of each step, by its zero-based index. A swarm has those of each round, at the
-            round's last step.
+        metrics: The metrics of each step, by its zero-based index. With rounds, it has those of each round, at
+            the round's last step.
 
     Raises:
         ConfigError: The folder is in use or has another run, or the model does not fit in the free memory.
@@ -71,7 +71,7 @@ class LocalRun:
             cleanup.enter_context(self._folder.lock())
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
-            self._round_steps = spec.parallelism.replicas * spec.training.local_steps
+            self._round_steps = spec.parallelism.replicas * spec.training.update_steps
             blobs = self._restore(plan)
             cleanup.callback(self._forget_if_untrained)
             require_base_model(spec.model)
@@ -156,7 +156,7 @@ class LocalRun:
         self._stop_training()
 
     def _is_damaged(self) -> bool:
-        """Return whether most updates were left out in each of the newest rounds, as when a verifier ends a swarm."""
+        """Return whether most updates were left out in each of the newest rounds, as when a verifier ends a job."""
         parallelism = self.spec.parallelism
         round_starts = range(0, self.steps, self._round_steps)[-HARMFUL_ROUNDS:]
         for start in round_starts:
@@ -256,13 +256,14 @@ class LocalRun:
             self.delete_state()
 
     def _train_step(self) -> None:
-        """Train one step, or one round of several replicas or of local steps."""
+        """Train one step, or one round of local steps."""
         trainer = self._trainer
         batches = trainer.read_batches()
         step_numbers = count(self.steps + 1)
 
         def show(loss: float) -> None:
-            self._show(self._read_progress(next(step_numbers), {self.steps: {"loss": loss}}))
+            step = next(step_numbers)
+            self._show(self._read_progress(step, {step - 1: {"loss": loss}}))
 
         if self._peers:
             updates = self._peers.compute(trainer, batches[0], show)

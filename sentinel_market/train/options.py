@@ -110,7 +110,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     steps: spec.Steps | None = option(
         None,
-        "Number of steps of all replicas together, which overrides the epochs. A swarm rounds it up to whole updates.",
+        "Number of steps of all replicas together, which overrides the epochs. A job rounds it up to whole updates.",
         group=COMMON,
         inherit="never",
     )
@@ -234,7 +234,7 @@ class TrainOptions(spec.Hyperparameters):
     optimizer: spec.Optimizer | None = option(
         None,
         "muon trains the hidden matrices with Muon and the rest with AdamW, through local steps. Default: muon for "
-        "several replicas that train from scratch with local steps, and otherwise adamw.",
+        "several replicas that train from scratch, and otherwise adamw.",
         group=OPTIMIZER,
     )
     min_learning_rate: spec.MinLearningRate | None = option(
@@ -291,8 +291,8 @@ class TrainOptions(spec.Hyperparameters):
     compute_class: Annotated[str, Field(min_length=1, description="a name or an id")] | None = option(
         None,
         "native, portable (the same bits on every device), or the name or id prefix of a compute class. Default: "
-        "native in a local run. A swarm of one stage with local steps names a native and the portable class, and any "
-        "other job takes the cheapest.",
+        "native in a local run. A job of one stage names a native and the portable class, and a pipeline takes the "
+        "cheapest.",
         group=COMPUTE,
         inherit="never",
         metavar="CLASS",
@@ -313,19 +313,19 @@ class TrainOptions(spec.Hyperparameters):
     replicas: spec.Replicas = option(
         1,
         "Number of data-parallel replicas, each with its own batch. On a network each has one worker per stage, and a "
-        "local run computes them in turn. A swarm with local steps trains while an eighth of them have workers.",
+        "local run computes them in turn. A job trains while an eighth of them have workers.",
         group=COMPUTE,
     )
     local_steps: spec.NumLocalSteps | None = option(
         None,
-        "The most steps that a replica takes between two merges (DiLoCo). Default: 1, or more with Muon "
-        "or on slow links.",
+        "The most steps that a replica takes in a round, between two merges (DiLoCo). Default: suits the length of the "
+        "run and the links. A local run has no rounds by default, unless it has Muon, several replicas or stages.",
         group=COMPUTE,
         inherit="fixed",
     )
     bits: spec.GradientBits | None = option(
         None,
-        "Bit width of the quantized gradient; 1 only with local steps, and 32 only in a local run. Default: 8, or less "
+        "Bit width of the quantized update; 1 only with local steps, and 32 only in a local run. Default: 8, or less "
         "on a slow uplink.",
         group=COMPUTE,
     )

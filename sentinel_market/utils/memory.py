@@ -77,7 +77,7 @@ def reuse_freed_memory(*, of_any_size: bool = True) -> None:
     Each step makes several vectors as large as the trained weights. Their page faults cost as much as the optimizer.
 
     Args:
-        of_any_size: If False, a freed block of 32 MiB or more goes back to the system. A swarm needs that: its vectors
+        of_any_size: If False, a freed block of 32 MiB or more goes back to the system. A job needs that: its vectors
             are large, and the gaps in two processes' heaps would hold several of them.
     """
     if _MALLOPT is not None:

@@ -21,7 +21,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "pay_passed": "The work of worker {account} passed its audit, so {amount} was released",
     "pay_failed": "An update of worker {account} failed its replay, so {amount} was frozen",
     "pay_spoiled": "A missing update or a false stage spoiled steps of worker {account}, so {amount} was burnt",
-    "pay_damaged": "A pay period of worker {account} began from damaged weights, so {amount} was frozen",
+    "pay_damaged": "The verifier found that true steps no longer train the model",
     "pay_returned": "The network's owner returned {amount} of worker {account} to the submitter",
     "pay_granted": "The network's owner released {amount} to worker {account}",
     "left": "Worker {account} left slot {slot}",
@@ -32,7 +32,6 @@ _SENTENCES: Final[dict[str, str]] = {
     "closed": "The job was closed",
     "refunded": "{amount} was refunded to the submitter",
     # A finding: why the verifier checked the step, and its result
-    Trigger.QUALIFYING_STEP: "Worker {account} was audited in its qualifying step",
     Trigger.EMA_CHECK: "The EMA check flagged worker {account}",
     Trigger.RULE: "Worker {account} broke a rule",
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",

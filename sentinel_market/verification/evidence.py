@@ -1,6 +1,6 @@
 """The evidence of a step as one safetensors file, with which anybody in the worker's compute class can replay it.
 
-A step claim has its own tensors. Local steps have the inputs of the whole replica, and the worker's signed digests.
+A qualifying step has its own tensors. A reported step has the inputs of the whole replica, and the worker's messages.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.steps.round import Update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import Update
-from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
+from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
-from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors, with_prefix
 from sentinel_market.protocol.costs.storage import MESSAGE_BYTES
 from sentinel_market.protocol.messages import Envelope
@@ -26,61 +25,33 @@ from sentinel_market.verification.claims import StepClaim, claim_tensors, merge_
 from sentinel_market.verification.evidence_folder import max_payload_bytes
 from sentinel_market.verification.rules import require_valid_claim, require_valid_local_steps
 
-# A microbatch has tokens and targets, and at most four tensors that came in or went out.
-_TENSORS_PER_MICROBATCH = 6
+# These are the weights, the tokens, the targets, the position, the losses, and the gradient's codes and scales.
+_MAX_CLAIM_TENSORS = 7
 
 
 def encode_evidence(claim: StepClaim) -> Blob:
-    """Return all tensors of a claim as a safetensors file."""
+    """Return all tensors of a qualifying step as a safetensors file."""
     return save_tensors(merge_groups(claim_tensors(claim)))
 
 
 def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepClaim:
-    """Parse untrusted evidence. It may not be larger than one step of this job.
+    """Parse the untrusted result of `encode_evidence`. It may not be larger than one update of this job.
 
     Raises:
         MalformedError: The data is not the evidence of a well-formed step claim.
     """
     payload_bytes = max_payload_bytes(model.section, config, model.size)
-    # The other four are the weights, `num_targets`, and the gradient's codes and scales. Local steps have four more
-    # tensors but no microbatches, so they fit this bound too.
-    max_tensors = _TENSORS_PER_MICROBATCH * config.batch_size + 4
-    tensors = load_tensors(data, max_tensors=max_tensors, max_payload_bytes=payload_bytes)
-
-    microbatches = []
-    outputs = []
-    for index in range(config.batch_size):
-        if f"batch.tokens.{index}" not in tensors or f"batch.targets.{index}" not in tensors:
-            break
-        microbatch = Microbatch(
-            tokens=tensors.pop(f"batch.tokens.{index}"),
-            targets=tensors.pop(f"batch.targets.{index}"),
-            activation=tensors.pop(f"received.activation.{index}", None),
-            output_gradient=tensors.pop(f"received.output_gradient.{index}", None),
-        )
-        output = MicrobatchOutput(
-            losses=tensors.pop(f"losses.losses.{index}", None),
-            activation=tensors.pop(f"sent.activation.{index}", None),
-            input_gradient=tensors.pop(f"sent.input_gradient.{index}", None),
-        )
-        microbatches.append(microbatch)
-        outputs.append(output)
+    tensors = load_tensors(data, max_tensors=_MAX_CLAIM_TENSORS, max_payload_bytes=payload_bytes)
     weights = require_tensor(tensors.pop("weights.weights", None), "the weights", (model.size,), dtype=torch.float32)
-    num_targets = require_tensor(tensors.pop("batch.num_targets", None), "num_targets", (), dtype=torch.int64)
-    local_steps = None
-    if config.has_local_steps:
-        step_tokens = config.batch_size * model.section.seq_len
-        local_steps = _decode_local_steps(pop_prefixed("batch.local_steps", tensors), step_tokens)
+    steps = _decode_local_steps(pop_prefixed("batch", tensors), config.batch_size * model.section.seq_len)
     step_losses = tensors.pop("losses.step_losses", None)
     parts = pop_prefixed("gradient", tensors)
     if tensors:
         raise MalformedError("the evidence holds a tensor that is not part of a claim")
-    gradient = QuantizedGradient.from_tensors(parts, size=model.size, bits=config.bits) if parts else None
+    gradient = QuantizedGradient.from_tensors(parts, size=model.size, bits=config.bits)
 
-    batch = Batch(tuple(microbatches), int(num_targets), local_steps=local_steps)
-    claim = StepClaim(
-        weights, batch, Update(tuple(outputs), gradient, num_steps=batch.num_steps, step_losses=step_losses)
-    )
+    update = Update(gradient, num_steps=steps.num_steps, step_losses=step_losses)
+    claim = StepClaim(weights, steps, update)
     require_valid_claim(model, claim, config)
     return claim
 
@@ -89,18 +60,17 @@ class _StepMessages(JsonModel):
     envelopes: list[Envelope]
 
 
-def encode_replica_evidence(weights: Sequence[Tensor], batch: Batch, envelopes: Sequence[Envelope]) -> Blob:
+def encode_replica_evidence(weights: Sequence[Tensor], batch: LocalSteps, envelopes: Sequence[Envelope]) -> Blob:
     """Return the weights of all stages, the rows of a round, and one worker's messages about its local steps."""
-    assert batch.local_steps is not None
     messages = bytearray(_StepMessages(envelopes=list(envelopes)).to_bytes())
     tensors = with_prefix("weights", {str(stage): vector for stage, vector in enumerate(weights)})
-    tensors |= with_prefix("batch", batch.local_steps.to_tensors())
+    tensors |= with_prefix("batch", batch.to_tensors())
     return save_tensors(tensors | {"messages": torch.frombuffer(messages, dtype=torch.uint8)})
 
 
 def decode_replica_evidence(
     data: Blob, stages: Sequence[Stage], config: TrainingConfig
-) -> tuple[list[Tensor], Batch, list[Envelope]]:
+) -> tuple[list[Tensor], LocalSteps, list[Envelope]]:
     """Parse the untrusted result of `encode_replica_evidence`. The caller must bound its size, and open the messages.
 
     Raises:
@@ -118,7 +88,7 @@ def decode_replica_evidence(
     if messages is None or messages.dtype != torch.uint8 or messages.numel() > max_bytes:
         raise MalformedError("the evidence lacks the worker's messages, or has too many")
     envelopes = _StepMessages.from_bytes(messages.numpy().tobytes()).envelopes
-    return weights, Batch((), 0, local_steps=steps), envelopes
+    return weights, steps, envelopes
 
 
 def _decode_local_steps(tensors: Mapping[str, Tensor], step_tokens: int) -> LocalSteps:

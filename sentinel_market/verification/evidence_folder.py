@@ -8,7 +8,7 @@ Anybody who has the base model and the worker's compute class can judge it, with
 | job.json | the job file |
 | index.json | the worker's two signed messages, and the digests of their tensors |
 | qualifying-step.safetensors | the weights, inputs and outputs of a step that the worker has computed correctly |
-| false-step.safetensors | the same for the reported step |
+| false-step.safetensors | the inputs of the reported round, and the worker's earlier messages in it |
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import Digest, ModelSection, TrainingSection
 from sentinel_market.protocol.costs.storage import step_messages_bytes
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
@@ -69,17 +68,12 @@ def read_job_file(folder: Path, case: CaseFile) -> JobSpec:
 
 def max_tensors_bytes(spec: JobSpec) -> int:
     """Return a bound on the size of one step's evidence, without building the model."""
-    # The evidence of local steps has the weights of all stages.
-    num_parameters = spec.model.trained_in_stage(1 if spec.training.has_local_steps else spec.parallelism.stages)
+    num_parameters = spec.model.trained_in_stage(1)  # A reported step has the weights of all stages.
     return max_payload_bytes(spec.model, spec.training, num_parameters) + step_messages_bytes(spec) + _SLACK_BYTES
 
 
 def max_payload_bytes(model: ModelSection, training: TrainingSection, num_parameters: int) -> int:
     """Return a bound on the tensors in one step's evidence, for a stage that trains this many parameters."""
     bytes_per_parameter = 4 + 4  # These are for a weight and its gradient.
-    # A sequence has four tensors of codes, and for each token an id and a target in int64, and a loss.
-    sequence_bytes = 4 * boundary_bytes(training, (1, model.seq_len, model.dim), "forward") + 20 * model.seq_len
-    batch_bytes = training.batch_size * sequence_bytes
-    if training.has_local_steps:  # Each step has its ids and targets in int32, and a loss.
-        batch_bytes += training.local_steps * (8 * training.batch_size * model.seq_len + 4)
-    return num_parameters * bytes_per_parameter + batch_bytes + 16  # The batch has two numbers in int64.
+    step_bytes = 8 * training.batch_size * model.seq_len + 4  # A step has its ids and targets in int32, and a loss.
+    return num_parameters * bytes_per_parameter + training.local_steps * step_bytes + 8  # The position is an int64.

@@ -1,7 +1,7 @@
 """Decide a case from its folder of evidence, for verifiers and for `sentinel case replay`.
 
 `judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the worker's compute class.
-Local steps are replayed through all stages of the worker's replica. A report is upheld only if all of these hold:
+The reported step runs through all stages of the worker's replica. A report is upheld only if all of these hold:
 
 - The qualifying step equals the judge's replay, so the worker's machine is in the class.
 - The reported step differs from the judge's replay, or that replay gives NaN or Inf.
@@ -28,14 +28,12 @@ from sentinel_market.protocol.messages import (
     LocalStepMessage,
     QualifyingStepMessage,
     StepEvidence,
-    TensorMessage,
     UpdateMessage,
     WorkerMessage,
     open_envelope,
 )
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence, decode_replica_evidence
@@ -48,7 +46,8 @@ from sentinel_market.verification.evidence_folder import (
     read_file,
     read_job_file,
 )
-from sentinel_market.verification.replay import ReplicaClaim, replay_replica
+from sentinel_market.verification.qualifying import equals_replay
+from sentinel_market.verification.replay import Replay, ReplicaClaim, replay_replica
 from sentinel_market.verification.rules import require_signed_claim
 
 
@@ -66,8 +65,8 @@ class Ruling:
     replay_key: SigningKey | None = None
 
 
-OpenStages = Callable[[JobSpec, Sequence[int]], AbstractContextManager[Sequence[Stage]]]
-"""Builds the stages with these indices, given the job in the worker's class."""
+OpenStages = Callable[[JobSpec], AbstractContextManager[Sequence[Stage]]]
+"""Builds all stages, given the job in the worker's class."""
 
 
 def judge_evidence(folder: Path, open_stages: OpenStages) -> Ruling:
@@ -81,67 +80,51 @@ def judge_evidence(folder: Path, open_stages: OpenStages) -> Ruling:
     spec, report = read_job_file(folder, case), case.report
     try:
         index = EvidenceIndex.from_bytes(read_file(folder / INDEX_FILE, MAX_INDEX_BYTES, report.evidence))
-        qualifying_message, false_message = _open_messages(index, report)
-        spec = spec.in_class(qualifying_message.claim.compute_class)
+        signed = _open_qualifying_step(index, report)
+        spec = spec.in_class(signed.compute_class)
     except MalformedError as error:
         return Ruling("refused", str(error))
 
-    config = training_config(spec)
-    stage = report.accused.slot % spec.parallelism.stages
-    indices = range(spec.parallelism.stages) if config.has_local_steps else [stage]
-    with open_stages(spec, indices) as stages:
-        model = stages[indices.index(stage)]
+    with open_stages(spec) as stages:
+        model = stages[report.accused.slot % len(stages)]
         try:
-            qualifying = _read_claim(
-                folder / QUALIFYING_STEP_FILE, index.qualifying_step, qualifying_message.claim, model, spec
-            )
-            if config.has_local_steps:
-                audit = _audit_local_steps(folder, index.false_step, report, stages, spec)
-            elif isinstance(false_message, LocalStepMessage):
-                raise MalformedError("the job has no local steps")
-            else:
-                reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message.claim, model, spec)
-                audit = audit_claim(model, reported, config)
+            qualifying = _read_claim(folder / QUALIFYING_STEP_FILE, index.qualifying_step, signed, model, spec)
+            replay = _replay_false_step(folder, index.false_step, report, stages, spec)
         except MalformedError as error:
             return Ruling("refused", f"malformed evidence: {error}")
 
-        assert audit.result is not None
-        replay_key = derive_replay_key(audit.result)
-        if audit.passed:
-            return Ruling("refused", "the reported step equals the replay", replay_key)
+        if not replay.false_outputs:
+            assert replay.result is not None
+            return Ruling("refused", "the reported step equals the replay", derive_replay_key(replay.result))
+        [false_output] = replay.false_outputs
+        replay_key = derive_replay_key(false_output.result)
         # `report.violation` is the address of the key that the reporter's replay gave.
         if pad_address(replay_key.address) != report.violation:
             return Ruling("undecided", "the replay equals neither the worker's step nor the reporter's", replay_key)
-        if not audit_claim(model, qualifying, config).passed:
+        if not equals_replay(model, qualifying, training_config(spec)):
             return Ruling("undecided", "the worker's qualifying step differs from the replay too", replay_key)
-        return Ruling("upheld", audit.reason, replay_key)
+        return Ruling("upheld", false_output.reason, replay_key)
 
 
-def _open_messages(
-    index: EvidenceIndex, report: Report
-) -> tuple[UpdateMessage | QualifyingStepMessage, UpdateMessage | TensorMessage | LocalStepMessage]:
-    """Return the messages of the qualifying step and of the reported step.
+def _open_qualifying_step(index: EvidenceIndex, report: Report) -> ClaimDigests:
+    """Return the signed digests of the qualifying step.
 
     Raises:
-        MalformedError: The messages are not two steps of the accused lease in one class, in this order.
+        MalformedError: The messages are not a qualifying step and a later step of the accused lease, in one class.
     """
     earlier = open_envelope(index.qualifying_step.message)
     later = open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message
-    if not isinstance(reported, UpdateMessage | TensorMessage | LocalStepMessage):
-        raise MalformedError("the reported step is neither an update nor a tensor")
-    if not isinstance(qualifying, UpdateMessage | QualifyingStepMessage):
-        raise MalformedError("the qualifying step is not an update")
+    if not isinstance(reported, UpdateMessage | LocalStepMessage):
+        raise MalformedError("the reported message is neither an update nor a local step")
+    if not isinstance(qualifying, QualifyingStepMessage):
+        raise MalformedError("the first message is not a qualifying step")
     _require_accused(earlier.signer, qualifying, report)
     _require_accused(later.signer, reported, report)
     # The first message of a pipeline's local steps binds their class.
-    if not isinstance(reported, LocalStepMessage) and qualifying.claim.compute_class != reported.claim.compute_class:
+    if isinstance(reported, UpdateMessage) and qualifying.claim.compute_class != reported.claim.compute_class:
         raise MalformedError(f"the qualifying step is of another compute class than {reported.claim.compute_class[:8]}")
-    if isinstance(qualifying, QualifyingStepMessage):  # A swarm's qualifying step precedes all training.
-        return qualifying, reported
-    if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
-        raise MalformedError("the qualifying step does not come before the reported one")
-    return qualifying, reported
+    return qualifying.claim
 
 
 def _require_accused(signer: str, message: WorkerMessage, report: Report) -> None:
@@ -149,9 +132,9 @@ def _require_accused(signer: str, message: WorkerMessage, report: Report) -> Non
         raise MalformedError("the accused worker has not signed the message in this slot of this job")
 
 
-def _audit_local_steps(
+def _replay_false_step(
     folder: Path, evidence: StepEvidence, report: Report, stages: Sequence[Stage], spec: JobSpec
-) -> AuditResult:
+) -> Replay:
     """Replay the accused worker's replica up to the reported message.
 
     The worker's messages bind its own weights and all its inputs. So the reporter gains nothing by giving the other
@@ -178,11 +161,7 @@ def _audit_local_steps(
         steps={stage: steps} if steps else {},
         updates={} if update is None else {stage: update},
     )
-    replay = replay_replica(stages, claim, config)
-    if not replay.false_outputs:
-        return AuditResult(passed=True, reason="it equals the replay", result=replay.result)
-    [false_output] = replay.false_outputs
-    return AuditResult(passed=False, reason=false_output.reason, result=false_output.result)
+    return replay_replica(stages, claim, config)
 
 
 def _open_chain(envelopes: Sequence[Envelope], report: Report) -> tuple[list[LocalStepMessage], UpdateMessage | None]:
@@ -210,7 +189,7 @@ def _open_chain(envelopes: Sequence[Envelope], report: Report) -> tuple[list[Loc
 
 
 def _read_claim(path: Path, evidence: StepEvidence, signed: ClaimDigests, model: Stage, spec: JobSpec) -> StepClaim:
-    """Decode a step's evidence. Raises MalformedError unless the evidence matches the worker's signed digests."""
+    """Decode the qualifying step. Raises MalformedError unless the evidence matches the worker's signed digests."""
     config = training_config(spec)
     claim = decode_evidence(read_file(path, max_tensors_bytes(spec), evidence.tensors), model, config)
     require_signed_claim(model, claim, signed, config=config, class_id=spec.compute_class.id)

@@ -3,31 +3,27 @@
 The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. The verifier owes:
 
 - with `--audit all`, a proof of each recorded update;
-- for a single replica, a proof of one update of each worker in each record;
-- in a swarm, a proof of another recorded update of an account for each settlement that has released its pay.
+- otherwise, a proof of another recorded update of an account for each settlement that has released its pay.
 
 An update without a gradient has no audit key, and is *exempt*. The verifier names it in an `AuditMessage` without a
-signature. A single replica's verifier must then choose another update, if any. A swarm's verifier has kept no other.
+signature.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
-from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.utils.text import format_count
 
-_Series = tuple[LeaseId, str]
-"""A worker's consecutive updates, named by the run. In a swarm: one update at cursor 0, named by its digest."""
-_ProofKind = Literal["proven", "exempt"]
+_UpdateId = tuple[LeaseId, str]
+"""An update's worker and digest."""
 
 
 def count_due_records(job: Job) -> int:
@@ -66,68 +62,43 @@ class _Duty(NamedTuple):
     is_due: bool
 
 
-class _RecordedWork(NamedTuple):
-    """The updates of one worker in the record with this number."""
-
-    record: int
-    series: _Series
-    cursors: range
-
-
 class AuditLedger:
     """Matches a job's proofs with its records. A proof may arrive before its record, and more than once."""
 
-    def __init__(self, job_id: str, spec: JobSpec) -> None:
-        self._job_id = job_id
+    def __init__(self, spec: JobSpec) -> None:
         self._spec = spec
-        self._work: list[_RecordedWork] = []
         self._num_records = 0
-        self._num_steps = 0  # A single replica's steps. The contract checks the steps, but not a record's cursors.
-        self._recorded_until: dict[_Series, int] = {}  # The first cursor that is in no record.
-        self._update_steps: dict[_Series, int] = {}  # The steps in one update of each recorded series.
-        self._cursors: dict[tuple[_Series, _ProofKind], list[int]] = defaultdict(list)  # Each list is sorted.
+        self._work: list[tuple[int, _UpdateId]] = []  # Each recorded update, after the number of its record.
+        self._steps: dict[_UpdateId, int] = {}  # The steps of each recorded update.
+        self._proven: set[_UpdateId] = set()
+        self._exempt: set[_UpdateId] = set()
 
     def add_record(self, record: RoundRecord | Round) -> None:
         """Add the job's next record, beginning with its acceptance."""
         self._num_records += 1
-        run = make_run_id(self._job_id, "", [work.worker for work in record.work])
         for work in record.work:
-            if work.newest_update == NO_UPDATE:  # There is nothing to prove.
-                continue
-            if self._spec.is_swarm:
-                series, cursors = (work.worker, work.newest_update), range(1)
-            else:
-                series, cursors = (work.worker, run), range(self._num_steps, self._num_steps + work.steps)
-            self._work.append(_RecordedWork(self._num_records, series, cursors))
-            self._recorded_until[series] = cursors.stop
-            self._update_steps[series] = work.steps if self._spec.is_swarm else 1
-        if record.work:
-            self._num_steps += record.work[0].steps
+            if work.newest_update != NO_UPDATE:  # Otherwise there is nothing to prove.
+                self._work.append((self._num_records, (work.worker, work.newest_update)))
+                self._steps[work.worker, work.newest_update] = work.steps
 
     def add_proof(self, proof: AuditMessage, update: Signed[UpdateMessage]) -> None:
         """Add a proof of the job's verifier. `update` is from `open_proof`, and must be signed by its lease's key."""
-        if proof.signature is None and update.message.audit_key:
-            return  # Only an update without a key is exempt.
-        series, cursor = self._locate(update)
-        cursors = self._cursors[series, "proven" if proof.signature else "exempt"]
-        if not _count_within(cursors, range(cursor, cursor + 1)):
-            insort(cursors, cursor)
+        if proof.signature is not None:
+            self._proven.add((update.message.worker, update.digest))
+        elif not update.message.audit_key:  # Only an update without a key is exempt.
+            self._exempt.add((update.message.worker, update.digest))
 
     def is_recorded(self, update: Signed[UpdateMessage]) -> bool:
         """Return whether an update is in one of the records."""
-        series, cursor = self._locate(update)
-        return cursor < self._recorded_until.get(series, 0)
+        return (update.message.worker, update.digest) in self._steps
 
-    def is_proven(self, series: _Series, cursor: int) -> bool:
-        """Return whether an update has a proof. Any thread may call this method."""
-        return self._count_proofs(series, range(cursor, cursor + 1), "proven") > 0
+    def is_proven(self, worker: LeaseId, digest: str) -> bool:
+        """Return whether a worker's update with this digest has a proof. Any thread may call this method."""
+        return (worker, digest) in self._proven
 
     def count_replayed_steps(self) -> int:
         """Return the recorded steps that have a proof. In a pipeline, every stage counts each step."""
-        return sum(
-            self._update_steps[series] * self._count_proofs(series, range(stop), "proven")
-            for series, stop in self._recorded_until.items()
-        )
+        return sum(steps for update, steps in self._steps.items() if update in self._proven)
 
     def tally(self, passes: Mapping[str, int], accounts: Mapping[LeaseId, str], *, due_records: int) -> AuditTally:
         """Return the verifier's audits. A proof precedes its settlement, so read the chain before the proofs.
@@ -137,42 +108,23 @@ class AuditLedger:
             accounts: The account of each lease that has work in the records.
             due_records: The result of `count_due_records`.
         """
-        if self._spec.round_kind.has_pay_periods and not self._spec.audits_every_step:
-            duties = list(self._iter_pass_duties(passes, accounts))
-        else:
+        if self._spec.audits_every_step:
             duties = list(self._iter_record_duties(due_records))
+        else:
+            duties = list(self._iter_pass_duties(passes, accounts))
         owed = sum(duty.owed for duty in duties)
         proven = sum(duty.proven for duty in duties)
         overdue = sum(duty.owed - duty.proven for duty in duties if duty.is_due)
         return AuditTally(owed=owed, proven=proven, pending=owed - proven - overdue, overdue=overdue)
 
     def _iter_record_duties(self, due_records: int) -> Iterator[_Duty]:
-        for work in self._work:
-            with_key = len(work.cursors) - self._count_proofs(work.series, work.cursors, "exempt")
-            owed = with_key if self._spec.audits_every_step else min(1, with_key)
-            proven = self._count_proofs(work.series, work.cursors, "proven")
-            yield _Duty(owed, min(proven, owed), is_due=work.record <= due_records)
+        for record, update in self._work:
+            if update not in self._exempt:
+                yield _Duty(1, int(update in self._proven), is_due=record <= due_records)
 
     def _iter_pass_duties(self, passes: Mapping[str, int], accounts: Mapping[LeaseId, str]) -> Iterator[_Duty]:
-        num_proofs: Counter[tuple[str | None, _ProofKind]] = Counter()
-        for series, kind in self._cursors:
-            if series in self._recorded_until:
-                lease, _ = series
-                num_proofs[accounts.get(lease), kind] += 1
+        num_proven = Counter(accounts.get(worker) for worker, _ in self._proven & self._steps.keys())
+        num_exempt = Counter(accounts.get(worker) for worker, _ in self._exempt & self._steps.keys())
         for account, num_passes in passes.items():
-            proven = min(num_proofs[account, "proven"], num_passes)
-            owed = max(proven, num_passes - num_proofs[account, "exempt"])
-            yield _Duty(owed, proven, is_due=True)
-
-    def _locate(self, update: Signed[UpdateMessage]) -> tuple[_Series, int]:
-        message = update.message
-        if self._spec.is_swarm:
-            return (message.worker, update.digest), 0
-        return (message.worker, message.run), message.cursor
-
-    def _count_proofs(self, series: _Series, cursors: range, kind: _ProofKind) -> int:
-        return _count_within(self._cursors.get((series, kind), ()), cursors)
-
-
-def _count_within(sorted_cursors: Sequence[int], cursors: range) -> int:
-    return bisect_left(sorted_cursors, cursors.stop) - bisect_left(sorted_cursors, cursors.start)
+            proven = min(num_proven[account], num_passes)
+            yield _Duty(max(proven, num_passes - num_exempt[account]), proven, is_due=True)

@@ -1,4 +1,4 @@
-"""A swarm's pay periods: which update stands for an account's held steps, and which period is replayed next.
+"""Pay periods: which update stands for an account's held steps, and which period is replayed next.
 
 A *pay period* is an account's recorded steps since its last period was closed. The period keeps one of its updates in
 secret, with a probability that is proportional to the update's steps. The replay of that update decides the pay for
@@ -25,7 +25,7 @@ _PERIOD_SECONDS_PER_FLAG_SECOND: Final = 3
 
 
 class RecordedUpdate(JsonModel):
-    """The update of one replica in a swarm's record, with all its stages.
+    """The update of one replica in a record, with all its stages.
 
     Attributes:
         round: The number of the record, counted from 1.

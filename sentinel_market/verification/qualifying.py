@@ -1,8 +1,8 @@
-"""The qualifying step, as workers, verifiers and judges share it. `verifier.steps.qualifying` explains its purpose.
+"""The qualifying step, as workers, verifiers and judges share it. `verifier.court.qualifying` explains its purpose.
 
-In a swarm, it is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a
-stage compute the same step, so a verifier replays it once in a job, and a newcomer sends only its digests. A newcomer
-that copies another's digests gains nothing but the risk of a slash.
+It is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a stage
+compute the same step, so a verifier replays it once in a job, and a newcomer sends only its digests. A newcomer that
+copies another's digests gains nothing but the risk of a slash.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.pipeline import boundary_shape
+from sentinel_market.engine.steps.round import LocalUpdate, Update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import LocalUpdate, Update, compute_update, run_loaded
+from sentinel_market.engine.steps.step import run_loaded
 from sentinel_market.engine.values.batches import Batch, LocalSteps, Microbatch
 from sentinel_market.engine.values.codecs.boundaries import get_codec
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.verification.claims import StepClaim, digest_update
 
 QUALIFYING_BATCHES: Final = range(1)
-"""A swarm's newcomers qualify on the first batch."""
+"""Newcomers qualify on the first batch."""
 
 
 def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> StepClaim:
@@ -40,14 +42,19 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
     config = training_config(spec)
     batch = train_batch(spec, corpus, 0, 0, steps=1)
     weights = model.initial_weights(spec.seed)
-    if batch.local_steps is not None:
-        return StepClaim(weights, batch, compute_qualifying_update(model, weights, batch.local_steps, config))
-    batch = _with_noise(model, batch, config)
-    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
+    return StepClaim(weights, batch, _compute_update(model, weights, batch, config))
 
 
-def compute_qualifying_update(model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig) -> Update:
-    """Take local steps in one stage, with seeded noise as the tensors of its neighbours. Raises NonFiniteError."""
+def equals_replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> bool:
+    """Return whether a well-formed qualifying step follows from its weights and rows, bit for bit."""
+    try:
+        replayed = _compute_update(model, claim.weights, claim.batch, config)
+    except NonFiniteError:
+        return False
+    return digest_update(replayed) == digest_update(claim.update)
+
+
+def _compute_update(model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig) -> Update:
     update = LocalUpdate(model, weights, config)
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
         update.apply_step(lr, run_loaded(model, _with_noise(model, batch, config), config))

@@ -4,6 +4,7 @@ The replay needs the round's weights and rows, and the signed messages. It needs
 Digests are compared in causal order: step by step, the activations from the first stage on and then the gradients from
 the last stage on, and the updates at the end. So an output is blamed only if all earlier inputs were true.
 The verifier passes the messages of all stages. A judge passes those of the accused worker alone.
+The replay must run in the workers' compute class (see `engine.compute.classes`), and costs as much as their steps.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+import torch
 from blake3 import blake3
 from torch import Tensor
 
@@ -19,17 +21,18 @@ from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.payloads import save_boundary
 from sentinel_market.engine.steps.pipeline import find_receiver, list_boundaries
+from sentinel_market.engine.steps.round import StepCallback, Update, compute_pipeline_updates
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import StepCallback, Update, compute_pipeline_updates
-from sentinel_market.engine.values.batches import Batch
-from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.engine.values.arrays import make_vector
+from sentinel_market.engine.values.batches import LocalSteps
+from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors
 from sentinel_market.protocol.messages import LocalStepMessage, UpdateMessage
 from sentinel_market.protocol.relay import join_digests
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.audit import DIVERGED_REPLAY, digest_divergence
-from sentinel_market.verification.claims import StepClaim, digest_claim, digest_start, digest_update
+from sentinel_market.verification.claims import StepClaim, digest_claim, digest_inputs, digest_start, digest_update
 
+DIVERGED_REPLAY: Final = "its replay gives NaN or Inf"
 TENSOR_NAMES: Final[Mapping[Direction, str]] = {"forward": "activation", "backward": "input gradient"}
 
 StepTensors = Mapping[tuple[Direction, int], Sequence[Tensor]]
@@ -51,7 +54,7 @@ class ReplicaClaim:
 
     class_id: str
     weights: Sequence[Tensor]
-    batch: Batch
+    batch: LocalSteps
     num_steps: int
     steps: Mapping[int, Sequence[LocalStepMessage]]
     updates: Mapping[int, UpdateMessage]
@@ -152,9 +155,8 @@ def replay_replica(
 def _require_signed_start(stages: Sequence[Stage], claim: ReplicaClaim, config: TrainingConfig) -> None:
     """Raise MalformedError unless the messages are about the claim's weights, rows and settings."""
     for stage, update in claim.updates.items():
-        inputs = StepClaim(claim.weights[stage], claim.batch.take_steps(claim.num_steps), Update((), None))
-        own = digest_claim(stages[stage], inputs, config, class_id=claim.class_id)
-        if (own.setup, own.weights, own.batch) != (update.claim.setup, update.claim.weights, update.claim.batch):
+        own = digest_inputs(stages[stage], claim.weights[stage], claim.batch.take_steps(claim.num_steps), config)
+        if any(digest != getattr(update.claim, name) for name, digest in own.items()):
             raise MalformedError("the signed update is about other weights, rows or settings")
     for stage, messages in claim.steps.items():
         start = digest_start(stages[stage], claim.weights[stage], claim.batch, config, class_id=claim.class_id)
@@ -194,7 +196,16 @@ def _blame_divergence(
     else:
         raise MalformedError(f"{DIVERGED_REPLAY} where no worker has signed a result")
     weights = stages[stage].read_weights() if losses else claim.weights[stage]
-    return FalseOutput(stage=stage, step=step, reason=DIVERGED_REPLAY, result=digest_divergence(weights, losses))
+    return FalseOutput(stage=stage, step=step, reason=DIVERGED_REPLAY, result=_digest_divergence(weights, losses))
+
+
+def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
+    """Return the digest of a replay that has diverged, from the weights and the losses before the failing step.
+
+    The last optimizer step may have overflowed. Machines give NaN different bits, so no NaN is hashed.
+    """
+    finite = make_vector(lambda part: weights[part].nan_to_num(), len(weights))
+    return digest_tensors({"diverged.weights": finite, "diverged.losses": torch.tensor(losses)})
 
 
 def _compare_updates(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -189,6 +190,15 @@ class MemoryChain:
 
     def get_job(self, job_id: str = JOB, *, block: int | None = None) -> Job:
         return self._require_job(job_id).describe()
+
+    def refresh_job(self, earlier: Job, slots: Collection[int], *, since: int, block: int) -> Job:
+        job = self.get_job(earlier.id, block=block)
+        merged = list(earlier.slots)
+        for number, slot in enumerate(job.slots):
+            lease = slot.newest
+            if lease and (number in slots or (lease.ends_at if slot.vacant else lease.claimed_at) >= since):
+                merged[number] = slot
+        return replace(job, slots=tuple(merged))
 
     def list_jobs(self, *, block: int | None = None) -> list[str]:
         return [job.id for job in self.jobs.values() if not job.refunded]

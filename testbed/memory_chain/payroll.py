@@ -1,4 +1,4 @@
-"""The step counts of one job on the chain in memory, as in contracts/Payroll.sol. No money moves here."""
+"""The step counts of one job on the chain in memory, as in Payroll.sol. No money moves here."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The money of the chain in memory, as in contracts/StakeVault.sol. Amounts are in base units."""
+"""The money of the chain in memory, as in contracts/core/StakeVault.sol. Amounts are in base units."""
 
 from __future__ import annotations
 

@@ -83,9 +83,7 @@ PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
     "sentinel_market.engine.stages.copier": _skip_host_copies,
     "sentinel_market.estimates.memory": _place_optimizer_like_a_mac,
     "sentinel_market.estimates.speed": _shrink_timed_model,
-    "sentinel_market.engine.conformance.self_test": partial(
-        _replace_without_values, check_optimizer=lambda _device: None
-    ),
+    "sentinel_market.train.optimizer": partial(_replace_without_values, check_optimizer=lambda _device: None),
     "sentinel_market.engine.models.store": partial(
         _replace_without_values,
         add_base_model=lambda _folder, expected_digest="": expected_digest or "0" * 64,

@@ -60,7 +60,7 @@ def deterministic(seed: int) -> Iterator[list[Callable[[], None]]]:
         "sentinel_market.verification.strikes.Detector": lambda **options: Detector(
             seed=secret.getrandbits(31), **options
         ),
-        "verifier.rounds.swarm.ThreadPoolExecutor": InlineExecutor,
+        "verifier.rounds.round.ThreadPoolExecutor": InlineExecutor,
         "verifier.rounds.shards.ThreadPoolExecutor": InlineExecutor,
         "verifier.checkpoints.manager.threading": SimpleNamespace(Thread=make_upload_thread, Event=threading.Event),
         "verifier.court.judging.judge_folder": _judge_in_this_process,

@@ -28,7 +28,7 @@ from sentinel_market.verification.periods import RecordedUpdate
 from sentinel_market.verification.strikes import Members, Outlier
 from testbed.scripted_job import Verifier
 from testbed.simulation.failures import Failure, Failures
-from verifier.steps.replica import SignedReplica
+from verifier.audits.replica import SignedReplica
 
 if TYPE_CHECKING:
     from testbed.simulation.job import SimulatedJob

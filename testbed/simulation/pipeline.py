@@ -1,4 +1,4 @@
-"""One round of a pipeline, tick by tick. Honest stages act as `worker.pipeline` does, and a cheat may make a `Move`.
+"""One round of a pipeline, tick by tick. Honest stages act as `worker.link` does, and a cheat may make a `Move`.
 
 The rule of which steps count is written out here a second time, so that the workers share no fault with the verifier.
 """

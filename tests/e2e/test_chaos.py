@@ -73,12 +73,9 @@ class DisturbedJob:
         self._terminals: dict[str, tuple[Machine, str, int]] = {}
 
         self._tune = ["tune", "tiny", DATA, "--offline", "--yes", *TRAINING.split(), "--stages", self.shape.stages]
+        self._tune += ["--replicas", self.shape.replicas, "--local-steps", 1]  # So no fault can shorten a round.
         self._tune += ["--activation-bits", 8] if self.shape.stages > 1 else []
         options = [*ROUNDS.split(), "--key=submitter", f"--name={name}", "--out", self.result]
-        if self.shape.replicas > 1:
-            self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
-        else:
-            options.append("--round-steps=4")
         for flag, names in (("--verifier", [self.shape.verifier]), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
@@ -147,7 +144,7 @@ class DisturbedJob:
                 history.refresh()
                 return history.job.is_settled and history.audits.proven == history.audits.owed
 
-            wait_for(is_proven, "the proofs of all settlements")  # A swarm's last replays follow its end.
+            wait_for(is_proven, "the proofs of all settlements")  # The last replays follow its end.
         note(history.audits.describe())
         assert history.audits.proven > 0
         wait_for(self.network.shows_no_overdue_audits, "the end of the coordinator's warning")
@@ -295,7 +292,7 @@ def test_a_disturbed_job_ends_exactly_loses_no_money_and_shows_its_stalls(networ
         for disturbance in disturbances:
             job.disturb(disturbance)
         job.finish()
-    if job.shape.replicas == 1:  # A swarm's weights depend on which updates came in time.
+    if job.shape.replicas == job.shape.stages == 1:  # Otherwise the weights depend on which updates came in time.
         job.assert_result_equals_a_local_run()
     job.assert_audits_are_proven()
     job.assert_money_is_safe()

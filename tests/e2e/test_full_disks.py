@@ -21,7 +21,7 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, merge_round
-from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.estimates.memory import RESIDENT
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.network.connect import connect_coordinator
@@ -114,7 +114,7 @@ def train_honestly(spec: JobSpec, records: list[RoundRecord]) -> Checkpoint:
     """Return the state after these rounds, in memory, if only the last replica takes the portable class."""
     corpus, config = standard_library().corpus(SEQ_LEN), training_config(spec)
     native, portable = (make_stage(in_class, 0, "cpu", group=RESIDENT) for in_class in spec.by_class)
-    state = Checkpoint.initial(native, spec.seed, local_steps=config.local_steps)
+    state = Checkpoint.initial(native, spec.seed)
     for parent, record in pairwise(records):
         plan, contributions = plan_round(record.job, spec, parent, record.parent), []
         for replica in plan.replicas:

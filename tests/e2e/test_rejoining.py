@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 from lab.bench.programs import make_spec, process_tree, run_job
-from sentinel_market.node.estimates.machines import workload_on
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.swarm import add_rounds
+from sentinel_market.submitter.quoting.job_time import JobWorkload
+from sentinel_market.submitter.quoting.rounds import plan_rounds
 from testbed.corpus import small_llama
 from testbed.machines import MACHINES
 
@@ -32,7 +32,8 @@ def test_a_sleeping_and_a_slow_worker_are_paid_again_with_the_default_rounds(mon
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     model = small_llama(dim=32, num_layers=2, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=32)
     spec = make_spec(model, rounds=RoundsSection(steps=1), num_audits=1, replicas=3, steps=3000)
-    spec = replace(spec, rounds=add_rounds(workload_on(spec, MACHINES["cpu"]), spec, Options()).rounds)
+    workload = JobWorkload(spec=spec, worker=MACHINES["cpu"], verifier=MACHINES["cpu"])
+    spec = replace(spec, rounds=plan_rounds(workload, Options(), steps=1))
 
     # A slowed step takes ten times the pace, which is longer than any round waits.
     with run_job(spec, pace=spec.rounds.seconds / 4) as running:

@@ -20,7 +20,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.engine.config.fields import read_config
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.initialization import make_initial_weights
-from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.inputs import step_batch
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import read_record
@@ -80,7 +80,7 @@ def assert_equals_peft_loop(folder: Path, plan: LocalPlan) -> None:
     first_weights = to_state_dict(spec.model, [make_initial_weights(spec.model, 0, 1, spec.seed)])
     loop = PeftLoop(Path("base"), spec.model, first_weights, config=training_config(spec))
     corpus = plan.read_corpus()
-    losses = [loop.train_step(train_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
+    losses = [loop.train_step(step_batch(spec, corpus, step), step) for step in range(spec.training.steps)]
     assert record.last_loss == pytest.approx(losses[-1], abs=1e-4)
     weights = to_state_dict(spec.model, [flatten_tensors(spec.model, read_tensors(folder, ADAPTER_FILE))])
     for actual, expected in zip(weights.values(), loop.parameters, strict=True):
@@ -163,14 +163,17 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         network.wait_until_listed()
         Path("job.toml").write_text("price = 0.01\n")
         flags = ("--config", "job.toml", "--keep-history", "--yes", "--json")
+        audited = ("--audit", "all", *flags)
         funds = network.reader.token.balance_of(account)
 
-        first = json.loads(sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags))
+        first = json.loads(sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--local-steps", "2", *audited))
         assert funds - network.reader.token.balance_of(account) == int(first["cost"]["total"]) < 10**17
         assert len(first["answers"]) == 3
-        sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--local", "--out", "alone", "--yes")
+        sentinel(
+            "tune", "base", "rows.jsonl", "--steps", "4", "--local-steps", "2", "--local", "--out", "alone", "--yes"
+        )
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path(first["result"], ADAPTER_FILE).read_bytes()
-        sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags, code=2)
+        sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--local-steps", "2", *audited, code=2)
         assert "step 4/4" in sentinel("job", "watch", "1")
         sentinel("job", "pull", "1", "whole", "--merge")
         sentinel("model", "verify", "whole")

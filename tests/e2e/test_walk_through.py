@@ -27,8 +27,8 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
 
     with ExitStack() as cleanup:
         shared = cleanup.enter_context(run_shared_network(tmp_path))
-        tune = ["tune", "tiny", str(DATA), "--offline", "--steps", "20", "--out", "my-model"]
-        tune += ["--network", shared.join_line, "--report-to", "tensorboard"]
+        tune = ["tune", "tiny", str(DATA), "--offline", "--steps", "20", "--local-steps", "2", "--out", "my-model"]
+        tune += ["--network", shared.join_line, "--report-to", "tensorboard", "--audit", "all"]
 
         def start(name: str, arguments: list[str], **options: str) -> BackgroundCommand:
             program = cleanup.enter_context(BackgroundCommand(tmp_path / f"{name}.log", arguments, **options))
@@ -61,7 +61,7 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         assert submitter.wait() == 0, submitter.log.read_text()
         member("model", "verify", tmp_path / "my-model", "--chain")
         curves = EventAccumulator(str(tmp_path / "runs" / "my-model")).Reload()
-        assert [point.step for point in curves.Scalars("train/loss")] == list(range(1, 21))
+        assert [point.step for point in curves.Scalars("train/loss")] == list(range(2, 21, 2))
         assert curves.Scalars("eval/loss")[-1].step == 20
 
         (case,) = json.loads(member("case", "list", "submitter", "--job", 1, "--json").stdout)

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import GAP, Job
+from sentinel_market.protocol.rounds import RoundPlan
 from testbed.localnet import LocalNet, run_localnet
-from verifier.rounds.decision import Outlook, RoundSummary
-from verifier.rounds.swarm import SwarmRound
+from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end
 
 
 @pytest.fixture(scope="package")
@@ -27,11 +28,11 @@ def _fast_key_derivation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def full_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hold a swarm's first roster until all workers have qualified, for a test that counts on each of them."""
-    is_due = SwarmRound.is_due
+    """Hold a job's first roster until all workers have qualified, for a test that counts on each of them."""
 
-    def is_due_when_full(spec: JobSpec, summary: RoundSummary, outlook: Outlook) -> bool:
-        is_waiting = outlook.starts_training and outlook.num_staffed < spec.parallelism.replicas
-        return not is_waiting and is_due(spec, summary, outlook)
+    def decide(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary) -> RoundEnd | None:
+        end = decide_round_end(spec, plan, job, summary=summary)
+        is_waiting = end is not None and plan.checkpoint is None and GAP in end.roster and not end.last
+        return None if is_waiting else end
 
-    monkeypatch.setattr(SwarmRound, "is_due", staticmethod(is_due_when_full))
+    monkeypatch.setattr("verifier.rounds.round.decide_round_end", decide)

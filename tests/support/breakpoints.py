@@ -24,7 +24,7 @@ from tests.support.streaming import admit_streamed
 BREAKPOINTS: Final = {
     "loss check": "sentinel_market.engine.steps.merge.make_loss_check",
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
-    "download": "verifier.steps.inbox.store_blob",
+    "download": "verifier.audits.spool.store_blob",
     "replay": "verifier.audits.auditor.find_false_claims",
     "before a record": "sentinel_market.network.chain.market.Market.close_round",
     "after a record": "verifier.audits.period_store.PeriodStore.add_rounds",

@@ -16,9 +16,9 @@ from sentinel_market.engine.corpus.sequences import Corpus, token_ids
 from sentinel_market.engine.models.families import get_family
 from sentinel_market.engine.models.initialization import seeded_normals
 from sentinel_market.engine.stages.checks import require_trainable_spec
-from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.inputs import train_batch, validation_batch
-from sentinel_market.engine.steps.step import evaluate, train_pipeline_step
+from sentinel_market.engine.steps.inputs import step_batch, validation_batch
+from sentinel_market.engine.steps.round import LocalUpdate
+from sentinel_market.engine.steps.step import evaluate, run_all_stages
 from sentinel_market.engine.values.gradient import present_tensors
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
@@ -39,29 +39,29 @@ class TinyJob:
     layers: str
 
     def run_step(self, device: str) -> dict[str, Tensor]:
-        """Train one step. Return what the last stage publishes, and the first moment of all stages, by name."""
+        """Take one step. Return the last stage's outputs, and the gradient and the update of all stages, by name."""
         spec, config = self.spec, training_config(self.spec)
         group = 2 if self.layers == "streamed" else memory.RESIDENT
         with patch.object(memory, "needs_activation_checkpointing", return_value=self.layers == "checkpointed"):
             stages = [make_stage(spec, stage, device, group=group) for stage in range(spec.parallelism.stages)]
-        starts = [Checkpoint.initial(stage, spec.seed) for stage in stages]
         # The noise moves the adapters away from zero, where half of their gradients vanish.
-        starts = [replace(start, weights=start.weights + _noise("weights", len(start.weights))) for start in starts]
-        batch = train_batch(spec, self.corpus, 0, 0)
-        ends, update = train_pipeline_step(stages, starts, batch, config=config, position=0)
-
-        results = {"first moment": torch.cat([end.first_moment for end in ends])}
-        for index, output in enumerate(update.outputs):
+        weights = [model.initial_weights(spec.seed) + _noise("weights", model.size) for model in stages]
+        updates = [LocalUpdate(model, own, config) for model, own in zip(stages, weights, strict=True)]
+        outputs = run_all_stages(stages, step_batch(spec, self.corpus, 0), config)
+        results = {"gradient": torch.cat([model.accumulated_gradient() for model in stages])}
+        for update in updates:
+            update.apply_step(config.learning_rate, outputs)
+        results["update"] = torch.cat([update.finish().gradient.dequantize() for update in updates])
+        for index, output in enumerate(outputs):
             results |= {f"{name} {index}": tensor for name, tensor in present_tensors(output).items()}
         if spec.training.eval_sequences:
-            weights = [start.weights for start in starts]
             metrics = evaluate(stages, weights, validation_batch(spec, self.corpus), config=config)
             results["validation loss"] = torch.tensor(metrics.loss, dtype=torch.float64)
         return results
 
 
 def make_tiny_job(model: ModelSection, *, portable: bool, layers: str = "resident", **settings: Any) -> TinyJob:
-    """Return a job of one microbatch with an unquantized gradient. `settings` are those of `make_job_spec`.
+    """Return a job of one microbatch with an unquantized update. `settings` are those of `make_job_spec`.
 
     Raises:
         ConfigError: The quote would refuse the job.

@@ -47,6 +47,7 @@ class TwinChains:
         self.workers: dict[str, Party] = {}
         self.outcomes: Counter[tuple[str, str | None]] = Counter()
         self._clock = ManualClock()
+        self._refreshed: dict[str, Job] = {}  # Each job as a worker in its first slot sees it.
         self.memory = MemoryChain(None, self._clock, **vars(self.real.deployment))
         self.memory.domain = self.real.domain
         self.memory.owner_account = self.owner.account
@@ -65,7 +66,7 @@ class TwinChains:
         return list(self.workers)[-count:]
 
     def post(self, **changes: Any) -> str:
-        """Post a swarm of two slots and 100 steps, unless `changes` say otherwise, and return its id."""
+        """Post a job of two slots and 100 steps, unless `changes` say otherwise, and return its id."""
         prices = {"price": PRICE, "verifier_price": VERIFIER_PRICE, "start_fee": 701, "storage_fee": 50_021}
         shape = {"replicas": 2, "steps": 100, "stake": STAKE, "deadline": self.real.head_time() + 30 * 86_400}
         terms = make_terms(self.net, self.verifier, **(prices | shape | changes))
@@ -136,6 +137,7 @@ class TwinChains:
         """Assert that a job and its positions are the same on both chains, and return it."""
         job, in_memory = self.real.market.get_job(job_id), self.memory.get_job(job_id)
         _assert_same(replace(in_memory, block=job.block, newest_record_block=job.newest_record_block), job)
+        self._compare_refresh(job)
         _assert_same(self.memory.list_job_positions(in_memory), self.real.market.list_job_positions(job))
         return job
 
@@ -174,6 +176,16 @@ class TwinChains:
             _assert_same(memory.list_record_times(in_memory), real.market.list_record_times(job))
             slashes = [replace(slash, transaction="0x") for slash in real.court.list_slashes(job)]
             _assert_same(memory.list_slashes(in_memory), slashes)
+
+    def _compare_refresh(self, job: Job) -> None:
+        """Assert that reading only a job's changes gives the same on both chains, and misses no change of a holder."""
+        earlier = self._refreshed.get(job.id, job)
+        real = self.real.market.refresh_job(earlier, [0], since=earlier.time, block=job.block)
+        _assert_same(self.memory.refresh_job(earlier, [0], since=earlier.time, block=job.block).slots, real.slots)
+        assert real.holders.keys() == job.holders.keys()
+        assert real.slots[0] == job.slots[0]
+        assert replace(real, slots=job.slots) == job
+        self._refreshed[job.id] = real
 
 
 def _assert_same(in_memory: object, real: object) -> None:

@@ -1,4 +1,4 @@
-"""The audits that follow a swarm's records, and the settlements of held pay. Start at `auditor.Auditor`.
+"""The replays of updates, and the settlements of held pay. Start at `auditor.Auditor`.
 
 | module | what it does |
 |---|---|
@@ -7,7 +7,9 @@
 | `settlements` | sends the decided periods to the chain |
 | `flags` | chooses the suspicious updates of the newest record |
 | `damage` | decides whether the job itself is at fault when most steps are left out |
-| `replays` | rebuilds an update from the disk, and finds its false claim |
-
-The audits before a record are in `verifier.steps.checker`.
+| `ema` | keeps the EMA checks from round to round |
+| `spool` | keeps a round's blobs, and the inputs of later replays, on the disk |
+| `replays` | rebuilds a recorded update from the disk, and replays it in turns with the loop |
+| `replica` | replays a replica, and finds its false output |
+| `proofs` | publishes the proof of each audit |
 """

@@ -1,4 +1,4 @@
-"""A swarm's audits, which run behind its records and decide its held pay. Read `Auditor` from top to bottom.
+"""The audits, which run behind a job's records and decide its held pay. Read `Auditor` from top to bottom.
 
 1. A record holds the pay of a round's updates. Each account's pay period keeps one of its updates (`follow`).
 2. While the workers compute the next rounds, each of the verifier's devices replays one kept update (`advance`).
@@ -6,8 +6,7 @@
    A failure freezes all held pay of the account that it blames, and gives a *report* that asks the court to slash.
 4. The next record drops that account's worker (`findings`).
 
-Whatever goes wrong here, the pay only stays held. A single replica is audited before its records, so its auditor only
-releases the recorded pay.
+Whatever goes wrong here, the pay only stays held.
 """
 
 from __future__ import annotations
@@ -49,21 +48,18 @@ from sentinel_market.verification.periods import (
     list_due,
 )
 from sentinel_market.verification.strikes import Learner
-from verifier.audits.damage import CHEAP_WEIGHTS, DamageCheck
+from verifier.audits.damage import DamageCheck
+from verifier.audits.ema import EmaChecks
 from verifier.audits.flags import choose_flags
 from verifier.audits.period_store import PeriodStore, StrikeOut
-from verifier.audits.replays import Audit, find_false_claims, keep_inputs, read_stored_step, replay_local_steps
-from verifier.audits.settlements import Settler, list_audited
+from verifier.audits.replays import Audit, keep_inputs, read_stored_replica, replay_local_steps
+from verifier.audits.replica import Replayer, SignedReplica
+from verifier.audits.settlements import Settler
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.checkpoints.weights import WeightsCheck
+from verifier.context import JobContext
+from verifier.court.faults import FailedAudit, StageFault, Suspicion
 from verifier.court.reporter import REPORTS_LABEL, Reporter
-from verifier.steps.checker import FailedAudit, StageFault
-from verifier.steps.collector import SignedStep
-from verifier.steps.context import JobContext
-from verifier.steps.device import ReplayDevice
-from verifier.steps.ema import EmaChecks
-from verifier.steps.pipeline import Suspicion
-from verifier.steps.replica import SignedReplica
+from verifier.device import ReplayDevice
 
 log = logging.getLogger(__name__)
 
@@ -74,9 +70,8 @@ _MACHINE_ERRORS: Final = (DeviceError, DiskError, FatalError, JobUnavailableErro
 
 @dataclass(frozen=True)
 class _Result:
-    failures: Sequence[FailedAudit] = ()
-    is_damaged: bool = False
-    learner: Learner | None = None
+    failures: Sequence[FailedAudit]
+    learner: Learner | None
 
 
 @dataclass(kw_only=True)
@@ -104,7 +99,7 @@ class Auditor:
         checkpoints: CheckpointManager,
         *,
         reporter: Reporter,
-        weights_check: WeightsCheck,
+        replayer: Replayer,
         ema_checks: EmaChecks,
     ) -> None:
         self.turned_away: set[LeaseId] = set()
@@ -113,15 +108,15 @@ class Auditor:
         self._clock = session.participant.clock
         self._checkpoints = checkpoints
         self._reporter = reporter
-        self._weights_check = weights_check
+        self._replayer = replayer
         self._ema_checks = ema_checks
         self._periods = PeriodStore(session, checkpoints)
-        self._settler = Settler(session.participant, session.feed, session.spec)
+        self._settler = Settler(session.participant, session.feed)
         self._damage = DamageCheck(session, checkpoints)
         self._flags: list[Audit] = []
         self._shares = TimeShares()
         # The main device comes last, because it also checks and merges the updates.
-        self._devices = [*context.spare_devices, context.checker.main_device]
+        self._devices = [*context.spare_devices, context.main_device]
         self._replays: dict[ReplayDevice, _Replay] = {}
         self._crashes: Counter[RecordedUpdate] = Counter()
         self._retry_at: dict[RecordedUpdate, float] = {}
@@ -131,14 +126,12 @@ class Auditor:
 
     def follow(self, snapshot: JobSnapshot) -> None:
         """Take in the chain's new records and settlements. Call this before the previous round's files are deleted."""
-        if not self._session.spec.round_kind.has_pay_periods:
-            return
         job = snapshot.job
         rounds = self._periods.read_rounds(snapshot)
         if rounds:
             for recorded in rounds:
                 self._damage.add_round(recorded)
-                if recorded.updates and self._session.spec.audits_only_after_records:
+                if recorded.updates and not self._session.spec.audits_every_step:
                     self._flags = choose_flags(recorded, self._ema_checks.flagged_updates, self.findings)
             for flag in self._flags:
                 keep_inputs(self._session, flag.update.digest, self._checkpoints)
@@ -184,8 +177,6 @@ class Auditor:
 
     def is_idle(self, job: Job) -> bool:
         """Return whether nothing is left to replay or to settle, until a record or the passing of time changes that."""
-        if not self._session.spec.round_kind.has_pay_periods:
-            return not job.payroll.steps.held
         self._periods.burn_forfeited(self._list_flagged())
         return not self._has_audits(job) and not self._periods.list_settlements()
 
@@ -259,11 +250,11 @@ class Auditor:
         self._flags = [flag for flag in self._flags if flag.update != audit.update]
         self._periods.close(audit.update)
         with self._handling_errors(audit.update):
-            step = read_stored_step(self._context, audit.update.digest)
+            replica = read_stored_replica(self._context, audit.update.digest)
             cancelled = threading.Event()
             strikes = self._ema_checks.strikes
             learner = strikes.make_learner() if strikes and self._find_strike_out(audit.update) else None
-            result = self._context.replay_threads.submit(self._replay_step, step, device, cancelled, learner)
+            result = self._context.replay_threads.submit(self._replay, replica, device, cancelled, learner)
             result.add_done_callback(lambda _: self._session.wake())
             self._replays[device] = _Replay(
                 audit=audit, result=result, cancelled=cancelled, queue=queue, charged_at=self._clock.now()
@@ -295,22 +286,12 @@ class Auditor:
     def _is_postponed(self, update: RecordedUpdate) -> bool:
         return self._clock.now() < self._retry_at.get(update, 0.0)
 
-    def _replay_step(
-        self,
-        step: SignedStep | SignedReplica,
-        device: ReplayDevice,
-        cancelled: threading.Event,
-        learner: Learner | None,
+    def _replay(
+        self, replica: SignedReplica, device: ReplayDevice, cancelled: threading.Event, learner: Learner | None
     ) -> _Result:
         """Replay all stages of an update. This runs in a thread of its own."""
-        checker = self._context.checker
-        if isinstance(step, SignedReplica):
-            failures = replay_local_steps(checker, step, device, cancelled=cancelled, learner=learner)
-            return _Result(failures, learner=learner)
-        failures = find_false_claims(checker, step, device)
-        if any(failed.result is not None for failed in failures):
-            return _Result(failures)
-        return _Result(failures, self._weights_check.is_damaged([update.claim.weights for update in step.updates]))
+        failures = replay_local_steps(self._replayer, replica, device, cancelled=cancelled, learner=learner)
+        return _Result(failures, learner)
 
     @contextmanager
     def _handling_errors(self, update: RecordedUpdate) -> Iterator[None]:
@@ -349,9 +330,6 @@ class Auditor:
             self._blame(audit, failed, job)
         if any(failed.result is not None for failed in result.failures):
             self._periods.decide(audit.update, Outcome.SPOILED)
-        elif result.is_damaged:
-            self._damage.reason = CHEAP_WEIGHTS
-            self._periods.decide(audit.update, Outcome.DAMAGED)
         else:  # A wrong audit key fails its own account, and does not spoil a true update for the others.
             self._periods.decide(audit.update, Outcome.PASSED)
 
@@ -410,9 +388,6 @@ class Auditor:
             RecoverableError, TransactionRejectedError: Try again later.
         """
         if not self._settler.is_ready(job):
-            return
-        if not self._session.spec.round_kind.has_pay_periods:
-            self._settler.send(job, list_audited(self._session.participant.chain, job))
             return
         # Proofs and reports go first. Readers expect a proof for each pass, and a restart repeats no settled replay.
         outbox = self._session.outbox

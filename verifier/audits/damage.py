@@ -1,8 +1,8 @@
-"""Decide whether a swarm is *damaged*, which means that true steps no longer train its model.
+"""Decide whether a job is *damaged*, which means that true steps no longer train its model.
 
 The merge leaves out the updates that fail the loss check. That alone ends no job, because vandals can cause it. But if
 most steps are left out in three rounds in a row, and the most harmful update of each round is true, then the job itself
-is at fault. A synchronous swarm has no loss check, and `verifier.checkpoints.weights` tests its replays instead.
+is at fault.
 """
 
 from __future__ import annotations
@@ -25,10 +25,6 @@ from verifier.checkpoints.manager import CheckpointManager
 HARMFUL_STEPS: Final = Reason(
     cause=Cause.DAMAGED, details="the job is damaged: most steps have failed the loss check in three rounds in a row"
 )
-CHEAP_WEIGHTS: Final = Reason(
-    cause=Cause.DAMAGED, details="the job is damaged: too many of the model's neurons are dead or equal"
-)
-"""The reason for weights that fail the row check. A worker could skip such neurons, which makes its steps cheap."""
 
 
 class _SuspectsFile(JsonModel):

@@ -1,4 +1,4 @@
-"""Keep a swarm's pay periods on the disk, in step with the chain. `verification.periods` has their rules.
+"""Keep a job's pay periods on the disk, in step with the chain. `verification.periods` has their rules.
 
 A period is *open* while it takes new steps. It is *closed* before its replay, and gets the number of its settlement.
 The period is deleted once the chain has that number. Outcomes are not stored, so a restart repeats the replays of the
@@ -23,8 +23,8 @@ from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.periods import PayPeriod, RecordedUpdate, add_update
 from verifier.audits.replays import keep_inputs
+from verifier.audits.spool import find_stored_replica
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.steps.inbox import find_stored_step
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class PeriodStore:
         except (FileNotFoundError, MalformedError):
             self.delete()  # Then `read_rounds` saves the new file before the next record.
             job = session.snapshot.job
-            if session.spec.round_kind.has_pay_periods and job.payroll.steps.held:
+            if job.payroll.steps.held:
                 log.warning("Job %d: its pay periods are lost, so only the owner can decide the held pay.", job.number)
             secret = secrets.token_bytes(32).hex()
             self._saved = _PeriodsFile(secret=secret, rounds=job.rounds, last_number=job.payroll.highest_settlement)
@@ -229,8 +229,8 @@ class PeriodStore:
         for start in range(0, len(record.work), job.terms.stages):
             stages = record.work[start : start + job.terms.stages]
             digest = next((work.newest_update for work in stages if work.newest_update != NO_UPDATE), NO_UPDATE)
-            step = find_stored_step(self._session, digest)
-            if step is None:
+            stored = find_stored_replica(self._session, digest)
+            if stored is None:
                 log.warning("Job %d: an update of record %d is lost, so its pay stays held.", job.number, number)
                 continue
             workers = tuple(work.worker for work in stages)
@@ -238,14 +238,14 @@ class PeriodStore:
                 snapshot.leases.get(worker) or self._market.get_lease(job.id, worker, block=job.block)
                 for worker in workers
             ]
-            updates[step.plan.replica] = RecordedUpdate(
+            updates[stored.plan.replica] = RecordedUpdate(
                 round=number,
-                replica=step.plan.replica,
+                replica=stored.plan.replica,
                 digest=digest,
                 steps=stages[0].steps,
                 workers=workers,
                 accounts=tuple(lease.worker for lease in leases),
-                is_merged=step.plan.replica not in left_out,
+                is_merged=stored.plan.replica not in left_out,
                 missing=tuple(stage for stage, work in enumerate(stages) if work.newest_update == NO_UPDATE),
             )
         harmful = tuple(updates[replica] for replica in left_out if replica in updates and replica not in struck)

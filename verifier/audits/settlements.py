@@ -1,4 +1,4 @@
-"""Send a job's settlements to the chain. `Settler` sends them, and `list_audited` makes those of a single replica."""
+"""Send a job's settlements to the chain."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.settlement import Outcome, Settlement
+from sentinel_market.protocol.settlement import Settlement
 from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.utils.text import format_count, short_address
 
@@ -23,25 +21,10 @@ _MAX_SETTLEMENTS: Final = 64
 """A transaction has the gas for this many settlements."""
 
 
-def list_audited(chain: ChainClient, job: Job) -> list[Settlement]:
-    """Return the settlements that release all held pay of a single replica, whose audits have preceded its records.
-
-    Their numbers follow from the chain alone, so a second call for the same block cannot release anything twice.
-    """
-    if not job.payroll.steps.held:
-        return []
-    held = [position for position in chain.market.list_job_positions(job) if position.steps.held]
-    return [
-        Settlement(number=number, worker=position.worker, steps=position.steps.held, outcome=Outcome.PASSED)
-        for number, position in enumerate(held, start=job.payroll.highest_settlement + 1)
-    ]
-
-
 class Settler:
     """Sends the settlements of one job, in one transaction at a time."""
 
-    def __init__(self, participant: Participant, feed: Feed, spec: JobSpec) -> None:
-        self._log_level = logging.INFO if spec.round_kind.has_pay_periods else logging.DEBUG
+    def __init__(self, participant: Participant, feed: Feed) -> None:
         self._participant = participant
         self._feed = feed
         self._sent_block = 0
@@ -74,4 +57,4 @@ class Settler:
         self._feed.announce_block(receipt.block)
         for settlement in settlements:
             work = f"{format_count(settlement.steps, 'step')} of {short_address(settlement.worker)}"
-            log.log(self._log_level, "Job %d: settled %s as %s.", job.number, work, settlement.outcome.name.lower())
+            log.info("Job %d: settled %s as %s.", job.number, work, settlement.outcome.name.lower())

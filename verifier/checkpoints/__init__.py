@@ -3,7 +3,7 @@
 | module | what it does |
 |---|---|
 | `manager` | saves, rebuilds and uploads checkpoints |
-| `weights` | tests whether a swarm's weights are damaged |
+| `weights` | measures the job's first weights, for the row check |
 | `evaluation` | measures the validation loss of a checkpoint |
 | `generation` | writes a few texts with a pool's checkpoint, for the web page |
 """

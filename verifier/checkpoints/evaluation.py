@@ -20,16 +20,16 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import average_losses, compute_batch_losses
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.estimates.workload import evaluation_part_size
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import DIVERGED_MODEL
 from sentinel_market.protocol.messages import ValidationLossMessage, to_micronats
+from sentinel_market.protocol.rounds import evaluation_part_size
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints.generation import schedule_generation
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.steps.context import JobContext
+from verifier.context import JobContext
 
 _MAX_FAILURES: Final = 2
 """The verifier stops evaluating a job after this many evaluations have given NaN or Inf, or failed in its process."""
@@ -75,7 +75,7 @@ class ValidationEvaluator:
 
     @property
     def is_behind(self) -> bool:
-        """Whether more than one evaluation waits. The loop then computes a part after each step, to catch up."""
+        """Whether more than one evaluation waits. The loop then catches up before it goes on with the round."""
         return len(self._pending) > 1
 
     @property
@@ -135,7 +135,7 @@ class ValidationEvaluator:
 
     def _score_on_device(self, pending: _PendingEvaluation) -> ValidationLossMessage | None:
         """Score the next part. If that means pausing a replay, score all parts, so that the replay pauses only once."""
-        device = self._context.checker.device
+        device = self._context.main_device.lock
         interrupts_replay = device.is_held
         with device:
             message = self._score_part(pending)

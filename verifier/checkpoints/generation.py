@@ -30,7 +30,7 @@ from sentinel_market.protocol.messages import (
     GenerationMessage,
     sign_message,
 )
-from sentinel_market.utils.errors import InsufficientMemoryError, MalformedError
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.isolation import limit_memory, run_isolated
 from sentinel_market.utils.memory import free_memory
 
@@ -96,11 +96,8 @@ def _publish(participant: Participant, job_id: str, spec: JobSpec, *, weights: S
     assert spec.tokenizer is not None
     if participant.stopping.is_set():
         return
-    # With local steps the weights are memory-mapped, so the child shares them.
-    copied_bytes = 0 if spec.training.has_local_steps else sum(vector.nbytes for vector in weights)
-    working_bytes = min(free_memory() // 4 - copied_bytes, _MAX_WORKING_BYTES)
-    if working_bytes <= 0:
-        raise InsufficientMemoryError("its weights would take over a quarter of the free memory")
+    # The weights are memory-mapped, so the child shares them.
+    working_bytes = min(free_memory() // 4, _MAX_WORKING_BYTES)
     blob = participant.coordinator.get_blob(job_id, spec.tokenizer.digest, max_bytes=spec.tokenizer.size)
     if blob is None:
         raise MalformedError("its organizer has not uploaded the tokenizer")

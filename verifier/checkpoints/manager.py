@@ -1,6 +1,6 @@
 """Keep a job's checkpoints on this machine, and upload a checkpoint only when somebody needs it.
 
-A round's message carries the small manifest of its checkpoint, and a swarm's merged updates. The tensors are uploaded
+A round's message carries the small manifest of its checkpoint, and its merged updates. The tensors are uploaded
 
 - before the last record;
 - before the next record, for a checkpoint that `save_steps` keeps;
@@ -103,15 +103,6 @@ class CheckpointManager:
         """Give up the upload that is in progress."""
         self._upload.is_over.set()
 
-    def save(self, states: Iterable[Checkpoint]) -> bytes:
-        """Write a checkpoint to the disk, and return its manifest."""
-        stages = []
-        weights = []
-        for state in states:
-            stages.append(self.write_blob(*state.to_parts()))
-            weights.append(state.digest_weights())
-        return self.write_manifest(stages, weights)
-
     def load_stage(self, snapshot: JobSnapshot, model: Stage) -> Checkpoint:
         """Return one stage's state at the newest record. Raises the errors of `load`."""
         records = self._session.participant.chain.market.iter_records(snapshot.job)
@@ -146,7 +137,7 @@ class CheckpointManager:
         return weights
 
     def read_start_weights(self) -> list[Tensor]:
-        """Return each stage's weights before the job's first step. Any thread may call it. It raises like `load`."""
+        """Return each stage's weights before the job's first step. It raises like `load`."""
         spec = self._session.spec
         if not spec.start.checkpoint:
             return [model.initial_weights(spec.seed) for model in self._stages]
@@ -230,9 +221,9 @@ class CheckpointManager:
         return not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
 
     def _count_due_uploads(self, snapshot: JobSnapshot) -> int:
-        """Count the intervals of `checkpoint_rounds` records since the last upload, or 0 without local steps."""
+        """Count the intervals of `checkpoint_rounds` records since the last upload."""
         spec = self._session.spec
-        if not spec.round_kind.checkpoints_by_rounds or not snapshot.plan.recorded_steps:
+        if not snapshot.plan.recorded_steps:
             return 0
         return (snapshot.job.rounds - self._uploaded_rounds) // spec.checkpoint_rounds
 

@@ -1,7 +1,9 @@
-"""Violation reports and rulings. Start at `reporter.Reporter.publish`.
+"""Violation reports and rulings. Start at `reporter.Reporter.accuse`.
 
 | module | what it does |
 |---|---|
+| `faults` | has what the verifier holds against a worker |
+| `qualifying` | stores each worker's qualifying step, which a report needs |
 | `reporter` | publishes a finding, and for a failed audit the evidence and a signed violation report |
-| `judging` | replays the evidence of another verifier's report, and rules on it; contracts/Court.sol then slashes |
+| `judging` | replays the evidence of another verifier's report, and rules on it; Court.sol then slashes |
 """

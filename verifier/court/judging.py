@@ -3,7 +3,7 @@
 `Judge.run` is a thread of every admitted verifier, and reads the cases in the feeds of reported jobs. Verifiers take
 turns, so normally only as many verifiers replay a step as the court needs. Each reporter gets one replay at a time, so
 one reporter's slow or bogus cases hold up no other reporter. The next replay starts without waiting for a poll of the
-chain, because a swarm can have dozens of cases at once, and each case expires at `Lease.slashable_until`.
+chain, because a job can have dozens of cases at once, and each case expires at `Lease.slashable_until`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from itertools import islice
 from typing import Final
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.estimates.machines import find_judge_shortage
 from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
 from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.measurement import choose_listed_devices
+from sentinel_market.node.memory import find_judge_shortage
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.session import require_job_file
@@ -262,7 +263,7 @@ class Judge:
             )
             if turns is None:
                 progress.stopping.set()
-                if not self._awaits_settlement(job, spec, progress.account):
+                if not self._awaits_settlement(job, progress.account):
                     self._send_slash(case, progress)
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
@@ -330,7 +331,8 @@ class Judge:
             self._require_room(spec)
             pull_evidence(participant.chain, participant.coordinator, case.report, folder)
             model_policy = policy.for_models(item.job.submitter)
-            return judge_folder(folder, participant.devices, policy=model_policy, stopping=item.progress.stopping)
+            devices = choose_listed_devices(participant.devices, "verifier")
+            return judge_folder(folder, devices, policy=model_policy, stopping=item.progress.stopping)
         except Exception as error:
             if item.progress.attempts == 0 and not item.progress.stopping.is_set():
                 log.warning("Case %s cannot be judged here now: %s.", case.id[:8], escape_controls(str(error)))
@@ -344,7 +346,7 @@ class Judge:
         """Raise ConfigError if this machine lacks the disk or the memory, before a download that can take hours."""
         self._policy.require_disk(spec, judge_disk_bytes(spec), self._participant.directory)
         machine = self._policy.machine
-        if machine is not None and spec.training.has_local_steps:  # The estimate builds a stranger's model.
+        if machine is not None:  # The estimate builds a stranger's model.
             shortage = run_isolated(find_judge_shortage, spec, machine, timeout=START_SECONDS)
             if shortage:
                 raise ConfigError(shortage)
@@ -382,15 +384,15 @@ class Judge:
         participant.coordinator.post_message(case.report.job, sign_message(participant.key, message).envelope)
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
-    def _awaits_settlement(self, job: Job, spec: JobSpec, account: str) -> bool:
-        """Return whether a slash waits, because it would return the last held pay of an ended swarm.
+    def _awaits_settlement(self, job: Job, account: str) -> bool:
+        """Return whether a slash waits, because it would return the last held pay of an ended job.
 
         The job's verdict would then be final before the verifier has settled the failed replay, and so counted the
         false update. The account stays slashable meanwhile. The wait ends long before the owner may decide that pay.
         """
         held = job.payroll.steps.held
         is_recent = job.has_ended and job.time < job.ends_at + self._deployment.slashable_period // 2
-        if not spec.round_kind.has_pay_periods or not held or not is_recent:
+        if not held or not is_recent:
             return False
         return self._participant.chain.market.get_position(job.id, account, block=job.block).steps.held == held
 

@@ -11,14 +11,14 @@ import logging
 
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report, pad_address
-from sentinel_market.protocol.messages import EvidenceIndex, Finding, ReportMessage, to_printable
+from sentinel_market.protocol.messages import EvidenceIndex, Finding, ReportMessage, StepEvidence, to_printable
 from sentinel_market.protocol.rounds import number_step
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.cases import derive_replay_key
-from verifier.steps.checker import FailedAudit, StageFault
-from verifier.steps.qualifying import QualifyingSteps, pack_step
+from verifier.court.faults import FailedAudit, StageFault
+from verifier.court.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +105,7 @@ class Reporter:
         if qualifying is None:
             return []
         qualifying_step, qualifying_tensors = qualifying
-        false_step, false_tensors = pack_step(audit.claim)
+        false_tensors = audit.claim.encode_evidence()
+        false_step = StepEvidence(message=audit.claim.signed.envelope, tensors=digest_blob(false_tensors))
         index = EvidenceIndex(qualifying_step=qualifying_step, false_step=false_step)
         return [qualifying_tensors, false_tensors, index.to_bytes()]

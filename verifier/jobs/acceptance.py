@@ -1,7 +1,7 @@
 """Admission checks for a job, which need no weights.
 
 `inspect_job` builds the model's skeleton and reads the data in a child process with limits on its time and memory,
-because both come from a stranger. `require_fair_terms` and `require_room` then judge the result.
+because both come from a stranger. `require_room` then judges the result. `require_fair_terms` needs only the job file.
 """
 
 from __future__ import annotations
@@ -22,28 +22,22 @@ from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.estimates.memory import PROGRAM_BYTES, choose_memory_plan
 from sentinel_market.node import rank
-from sentinel_market.node.estimates.judges import CourtState, require_judges
-from sentinel_market.node.estimates.machines import (
-    find_verifier_delay,
-    verifier_seconds,
-    verifier_start_seconds,
-    workload_on,
-)
 from sentinel_market.node.job_process import JobProcess, choose_rank_devices
+from sentinel_market.node.judges import CourtState, require_judges
 from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.review import pool_needs_judges
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
+from sentinel_market.protocol.pay_waits import count_replays
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.utils.memory import add_wsl_hint, free_memory
-from sentinel_market.utils.text import describe_shortage, format_duration, format_gigabytes
+from sentinel_market.utils.text import describe_shortage, format_gigabytes
 from verifier.jobs.capacity import Resources
 
 if TYPE_CHECKING:  # The child of each inspection imports this module, and should not wait for web3.
@@ -58,36 +52,22 @@ _DATA_COPIES: Final = 8
 
 @dataclass(frozen=True, kw_only=True)
 class Inspection:
-    """A job's estimated memory and time on this machine. Without a measured machine, the times are 0.
+    """A job's estimated memory on this machine.
 
     Attributes:
-        paid_seconds: The billable time of a step. See `node.estimates.machines.verifier_seconds`.
-        compute_seconds: The part of that time in which the verifier computes.
-        audit_seconds: The time of one audit, with all local steps.
-        start_seconds: The time for which the start fee pays. See `JobWorkload.start_seconds`.
-        spare_devices: The devices that load the model too, and only replay a swarm's updates.
+        spare_devices: The devices that load the model too, and only replay updates.
     """
 
     spec: JobSpec
     demand: Resources
-    paid_seconds: float = 0.0
-    compute_seconds: float = 0.0
-    audit_seconds: float = 0.0
-    start_seconds: float = 0.0
     spare_devices: tuple[str, ...] = ()
-
-    def remaining_seconds(self, job: Job) -> float:
-        """Return this verifier's remaining compute time for the job, up to the job's deadline."""
-        seconds_left = max(0, job.terms.deadline - job.time)
-        steps_left = job.terms.steps - job.recorded_steps
-        return min(steps_left * self.compute_seconds, self.demand.time_share * seconds_left)
 
 
 def measure_capacity(machine: Machine | None) -> Resources:
     """Return the resources that all jobs share."""
     if machine is None:
-        return Resources(host_bytes=PROGRAM_BYTES + free_memory(), time_share=1.0)
-    return Resources(host_bytes=machine.host_bytes, gpu_bytes=machine.gpu_bytes, time_share=1.0)
+        return Resources(host_bytes=PROGRAM_BYTES + free_memory())
+    return Resources(host_bytes=machine.host_bytes, gpu_bytes=machine.gpu_bytes)
 
 
 def inspect_job(
@@ -96,8 +76,8 @@ def inspect_job(
     """Check that this machine may and can serve a job. The files of an accepted job are not read again.
 
     Args:
-        proposed: For a successor, its pool's first job file. That is inspected in its place, because a successor can
-            change neither the prices nor the stated lengths of its sequences.
+        proposed: For a successor, its pool's first job file. That is inspected in its place, because a successor
+            cannot change the stated lengths of its sequences.
 
     Raises:
         ConfigError, MalformedError: The reason to refuse the job. The subclass JobUnavailableError is temporary.
@@ -137,18 +117,17 @@ def start_job_process(
 ) -> JobProcess:
     """Load all stages of a job that has passed `inspect_job` on these devices. It raises the errors of `JobProcess`.
 
-    Held pay waits for replays, and a submitter can withdraw its model from the Hub at any time. So a swarm's base model
+    Held pay waits for replays, and a submitter can withdraw its model from the Hub at any time. So a job's base model
     stays approved and in the store for as long as this verifier keeps the job's folder, also across restarts.
     """
-    has_pay_periods = spec.round_kind.has_pay_periods
     process = JobProcess(
         spec,
         range(spec.parallelism.stages),
         devices,
-        policy=replace(policy.for_models(job.submitter), is_approved=has_pay_periods),
+        policy=replace(policy.for_models(job.submitter), is_approved=True),
         stopping=participant.stopping,
     )
-    if has_pay_periods and spec.model.is_on_hub:
+    if spec.model.is_on_hub:
         try:
             pin_model(spec.model.digest, _find_model_marker(participant, job))
         except OSError:
@@ -163,7 +142,8 @@ def _find_model_marker(participant: Participant, job: Job) -> Path:
 
 
 def _needs_judges(participant: Participant, job: Job, spec: JobSpec) -> bool:
-    return pool_needs_judges(spec) and participant.chain.pools.find_pool_number(job) is not None
+    """Return whether a job belongs to a pool, and can record false steps. Only a slash returns their pay."""
+    return not spec.audits_every_step and participant.chain.pools.find_pool_number(job) is not None
 
 
 def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState:
@@ -204,7 +184,7 @@ def _inspect(
 ) -> Inspection:
     """Run the checks that read the untrusted model and data. Call this function in a child process.
 
-    `data` is None if the job is already accepted. The checks of the data, the disk and the speed are then skipped.
+    `data` is None if the job is already accepted. The checks of the data and the disk are then skipped.
     """
     if machine is not None and machine.classes:  # Otherwise `enter_classes` has set the limit that the device allows.
         limit_memory()
@@ -219,7 +199,7 @@ def _inspect(
         del corpus
         _require_disk(spec, policy)
 
-    num_ranks = len(choose_rank_devices(spec, devices))
+    num_ranks = len(choose_rank_devices(spec, devices, "verifier"))
     capacity = measure_capacity(machine)
     plans = rank.list_rank_plans(spec, devices.name, role="verifier", num_ranks=num_ranks)
     # The listed GPU memory is that of one device, unless all devices share each step.
@@ -227,44 +207,22 @@ def _inspect(
     plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_listed)
     spare_devices = _list_spare_devices(spec, devices, num_copies=capacity.host_bytes // plan.host_bytes)
     host_bytes = (1 + len(spare_devices)) * plan.host_bytes
-    if machine is None:
-        return Inspection(spec=spec, demand=Resources(host_bytes=host_bytes), spare_devices=spare_devices)
-    delay = None if data is None else find_verifier_delay(spec, machine)
-    if delay:
-        raise ConfigError(f"this machine is {delay.reason}")
-    # All workers of a mixed job may take its slowest class.
-    workloads = [(workload_on(item, machine), item) for item in spec.by_class]
-    compute_seconds = max(workload.checking_seconds(item) for workload, item in workloads) / spec.training.steps
-    demand = Resources(
-        host_bytes=host_bytes,
-        gpu_bytes=num_listed * plan.device_bytes,
-        time_share=min(1.0, compute_seconds * spec.parallelism.replicas / rates.planned_step_seconds(spec)),
-    )
-    paid_seconds = verifier_seconds(spec, machine)
-    return Inspection(
-        spec=spec,
-        demand=demand,
-        paid_seconds=paid_seconds,
-        compute_seconds=compute_seconds,
-        audit_seconds=max(workload.update_audit_seconds(item.training) for workload, item in workloads),
-        start_seconds=verifier_start_seconds(spec, machine),
-        spare_devices=spare_devices,
-    )
+    gpu_bytes = 0 if machine is None else num_listed * plan.device_bytes
+    demand = Resources(host_bytes=host_bytes, gpu_bytes=gpu_bytes)
+    return Inspection(spec=spec, demand=demand, spare_devices=spare_devices)
 
 
 def _list_spare_devices(spec: JobSpec, devices: Devices, *, num_copies: int) -> tuple[str, ...]:
-    """Return the devices that a swarm's main process leaves free, if the host's memory holds that many processes."""
-    if not spec.round_kind.has_pay_periods or len(choose_rank_devices(spec, devices)) > 1:
+    """Return the devices that a job's main process leaves free, if the host's memory holds that many processes."""
+    if len(choose_rank_devices(spec, devices, "verifier")) > 1:
         return ()
     return tuple(devices.rank_names(devices.count)[1:num_copies])
 
 
 def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
-    """Check that the base model and a swarm's blobs fit once older downloads are deleted. Nothing is deleted yet."""
+    """Check that the base model and a job's blobs fit once older downloads are deleted. Nothing is deleted yet."""
     missing = missing_disk_bytes(spec.model, public_only=policy.public_only)
     needed = missing + verifier_disk_bytes(spec)
-    if not needed:
-        return
     if missing and not spec.model.is_on_hub:
         raise ConfigError(f"its model {spec.model.name} is a folder that this machine does not have")
     limit = min(usable_disk_bytes(), policy.max_disk_bytes)
@@ -272,12 +230,11 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
         raise ConfigError(f"{describe_shortage('disk', needed, limit)}; see --max-disk-gb")
 
 
-def require_fair_terms(
-    spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, start_seconds: float, gas_price: int
-) -> None:
-    """Raise ConfigError if the job pays clearly less than this verifier asks, or workers could stall it for long."""
-    price = fees.min_verifier_price(spec, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds)
-    start_fee = fees.min_start_fee(spec, gas_price, hourly_price=hourly_price, start_seconds=start_seconds)
+def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, gas_price: int) -> None:
+    """Raise ConfigError if the job does not pay for gas and the replays that it states, or could stall for long."""
+    busy_seconds = _stated_replay_seconds(spec) / spec.training.steps
+    price = fees.min_verifier_price(spec, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds)
+    start_fee = fees.min_start_fee(spec, gas_price, hourly_price=hourly_price, start_seconds=0.0)
     for name, offered, estimate in (
         ("price of a step for a verifier", terms.verifier_price, price),
         ("start fee", terms.start_fee, start_fee),
@@ -290,11 +247,17 @@ def require_fair_terms(
         raise ConfigError(f"its timeout_seconds is {timeout}, and may be at most {STALL_TIMEOUT_SECONDS}")
 
 
-def require_room(demand: Resources, capacity: Resources, *, backlog_seconds: float, seconds_left: int) -> None:
-    """Raise ConfigError if a job can never fit this machine, or would still be queued at its deadline."""
+def _stated_replay_seconds(spec: JobSpec) -> float:
+    """Return the time of all the job's replays, at the job file's `audit_seconds` and with its fewest replicas."""
+    steps = spec.training.steps
+    if not spec.audits_every_step:
+        steps = min(steps, count_replays(spec, spec.min_replicas, num_devices=1) * spec.usual_update_steps)
+    return steps * spec.parallelism.stages * spec.rounds.audit_seconds / spec.training.local_steps
+
+
+def require_room(demand: Resources, capacity: Resources) -> None:
+    """Raise ConfigError if a job can never fit this machine."""
     if demand.host_bytes > capacity.host_bytes:
         raise ConfigError(add_wsl_hint(describe_shortage("memory", demand.host_bytes, capacity.host_bytes)))
     if demand.gpu_bytes > capacity.gpu_bytes:
         raise ConfigError(describe_shortage("GPU memory", demand.gpu_bytes, capacity.gpu_bytes))
-    if backlog_seconds > seconds_left:
-        raise ConfigError(f"other jobs need {format_duration(backlog_seconds)} here, which is beyond its deadline")

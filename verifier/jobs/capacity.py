@@ -12,22 +12,16 @@ from sentinel_market.protocol.waits import workers_by_stage
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """The demand of a running job, or the capacity of a machine.
-
-    Attributes:
-        time_share: The share of the machine's computing time, from 0 to 1.
-    """
+    """The memory that a running job needs, or that a machine has."""
 
     host_bytes: int = 0
     gpu_bytes: int = 0
-    time_share: float = 0.0
 
     def holds(self, demands: Sequence[Resources]) -> bool:
         """Return whether all these demands fit at the same time."""
         return (
             sum(demand.host_bytes for demand in demands) <= self.host_bytes
             and sum(demand.gpu_bytes for demand in demands) <= self.gpu_bytes
-            and sum(demand.time_share for demand in demands) <= self.time_share
         )
 
 

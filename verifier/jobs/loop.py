@@ -1,8 +1,8 @@
 """The verifier's loop for one job. `verifier.jobs.table` calls `JobVerifier.run`.
 
-The loop begins a round after each record on the chain, and lets `verifier.rounds.solo` or `verifier.rounds.swarm` check
-the steps and decide the next record. It sends that record, lets the auditor settle the held pay, evaluates checkpoints
-in its spare time, and recovers from errors.
+The loop begins a round after each record on the chain, and lets `verifier.rounds.round` check the steps and decide the
+next record. It sends that record, lets the auditor settle the held pay, evaluates checkpoints in its spare time, and
+recovers from errors.
 """
 
 from __future__ import annotations
@@ -29,21 +29,17 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.verification.periods import PayPeriod
+from verifier.audits.spool import clear_spool, find_stored_replica
+from verifier.context import JobContext
 from verifier.jobs.capacity import is_staffed
 from verifier.rounds.records import RecordSender
-from verifier.rounds.solo import SoloRound
+from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
-from verifier.rounds.swarm import SwarmRound
-from verifier.steps.context import JobContext
-from verifier.steps.inbox import clear_spool, find_stored_step
 
 log = logging.getLogger(__name__)
 
 _IDLE_SHARE: Final = 1 / 2
 """A job without a complete replica keeps its model for this share of a contact period, for late steps and workers."""
-
-
-AnyRound = SoloRound | SwarmRound
 
 
 class JobVerifier:
@@ -54,12 +50,12 @@ class JobVerifier:
         self._state = VerifierState(context)
         self._session = context.session
         self._presence = context.presence
-        self._proofs = context.checker.proofs
+        self._proofs = self._state.replayer.proofs
         self._sender = RecordSender(participant, context.session.feed)
         self._contact_seconds = participant.chain.network.contact_seconds
         self._clock = participant.clock
         self._warnings = WarningLog(log)
-        self._round: AnyRound | None = None
+        self._round: Round | None = None
         self._feed_id: str | None = None  # The feed that the round reads. The id changes if the feed is lost.
         self._is_first_round_of_feed = True
         self._idle_record: str | None = None
@@ -141,9 +137,7 @@ class JobVerifier:
         # Evaluations normally wait until there is no step to check, but they must not pile up.
         if evaluator.is_behind:
             evaluator.evaluate_part(snapshot)
-            # A swarm's round accepts many steps at once, so the evaluation must catch up first.
-            if isinstance(current, SwarmRound):
-                return True
+            return True
 
         # Check the steps that have arrived, and decide the record if the round can end.
         if not current.is_decided and current.advance():
@@ -178,7 +172,7 @@ class JobVerifier:
         except (RecoverableError, TransactionRejectedError) as error:
             self._warnings.warn(error)
 
-    def _sync_round(self, snapshot: JobSnapshot) -> AnyRound:
+    def _sync_round(self, snapshot: JobSnapshot) -> Round:
         """Return the current round. Begin a new round after a record, and when the coordinator has lost the feed."""
         state = self._state
         session = self._session
@@ -192,7 +186,7 @@ class JobVerifier:
         # After a restart, only the missing message of the newest record shows that the feed was lost in this round.
         published = (signed.message.record.digest() for signed in session.feed.messages(RoundMessage))
         has_lost_feed = is_same_round or plan.parent not in published
-        current = SwarmRound(state, has_lost_feed=has_lost_feed) if session.spec.is_swarm else SoloRound(state)
+        current = Round(state, has_lost_feed=has_lost_feed)
 
         # A coordinator that has lost the feed may have lost checkpoints too. A record from before the loss can still
         # reach the chain, so the second round of a feed is checked as well.
@@ -203,26 +197,25 @@ class JobVerifier:
             self._proofs.fill_backlog()
 
         # Delete what only earlier rounds needed, except for the inputs of later replays.
-        kept_steps = {}
+        kept_replicas = {}
         for update in state.auditor.list_kept_updates():
-            step = find_stored_step(session, update)
-            if step is not None:
-                kept_steps[update] = step
+            stored = find_stored_replica(session, update)
+            if stored is not None:
+                kept_replicas[update] = stored
         obsolete_labels = []
         if previous is not None and previous.start.plan.parent != plan.parent:
             obsolete_labels.append(previous.start.plan.parent)
             kept = state.evaluator.list_candidates()
             state.checkpoints.keep_only([digest_blob(state.checkpoints.newest), *kept])
-            clear_spool(session, kept_steps)
+            clear_spool(session, kept_replicas)
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
-        kept_workers = [worker for step in kept_steps.values() for worker in step.plan.members]
-        state.context.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
-        state.context.checker.begin_round()
+        kept_workers = [worker for stored in kept_replicas.values() for worker in stored.plan.members]
+        state.qualifying_steps.keep_only([*snapshot.leases, *kept_workers], state.newcomers.evidence)
         state.ema_checks.begin_round(plan)
         state.shards.begin_round()
         state.clocks.begin_round()
-        # A worker that misses a swarm's deadlines is asked to leave. Its delays must not add up to a drop before that.
-        if isinstance(previous, SwarmRound):
+        # A worker that misses deadlines is asked to leave. Its delays must not add up to a drop before that.
+        if previous is not None:
             for tracker in previous.trackers:
                 if tracker.fault is None:
                     state.clocks.excuse(tracker.members)
@@ -277,7 +270,7 @@ class JobVerifier:
         can_record = self._session.is_connected and self._refusal is None and not self._state.checkpoints.is_awaited
         return can_record and self._presence.is_current and not self._state.shards.is_suspended
 
-    def _publish_status(self, current: AnyRound, snapshot: JobSnapshot) -> None:
+    def _publish_status(self, current: Round, snapshot: JobSnapshot) -> None:
         if self._state.shards.is_suspended:
             self._presence.set("suspended")
             return
@@ -296,7 +289,7 @@ class JobVerifier:
         failure = self._sender.describe_failure(snapshot.plan.parent)
         self._presence.set("working", failure, awaited=awaited, turned_away=sorted(self._state.auditor.turned_away))
 
-    def _wait_for_change(self, current: AnyRound) -> None:
+    def _wait_for_change(self, current: Round) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the clock of each awaited worker."""
         seconds = self._session.wait()
         # While the verifier owes a record, a worker may be waiting for that record, so its clock stands still.
@@ -305,7 +298,7 @@ class JobVerifier:
         for wait in current.drops.list_waits():
             self._state.clocks.add_wait(wait.worker, wait.message, seconds)
 
-    def _is_idle(self, current: AnyRound, snapshot: JobSnapshot) -> bool:
+    def _is_idle(self, current: Round, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""
         is_busy = (
             (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.shards.is_suspended)

@@ -25,14 +25,12 @@ from typing import Final, Literal
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.node.availability import Availability
-from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession, find_periods_file, require_job_file
 from sentinel_market.node.snapshot import poll_job
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, State
 from sentinel_market.utils.errors import (
@@ -50,7 +48,9 @@ from sentinel_market.utils.errors import (
 from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.text import escape_controls, format_count
 from sentinel_market.verification.periods import PayPeriod, list_due
-from verifier.audits.settlements import Settler, list_audited
+from verifier.audits.spool import fetch_spooled
+from verifier.context import JobContext
+from verifier.device import ReplayDevice
 from verifier.jobs.acceptance import (
     Inspection,
     inspect_job,
@@ -63,12 +63,6 @@ from verifier.jobs.capacity import Candidate, choose_jobs, is_staffed, queue_pos
 from verifier.jobs.loop import JobVerifier
 from verifier.jobs.pools import require_proposed_run
 from verifier.rounds.records import send_empty_record
-from verifier.steps.checker import StepChecker
-from verifier.steps.context import JobContext
-from verifier.steps.device import ReplayDevice
-from verifier.steps.inbox import fetch_spooled
-from verifier.steps.proofs import ProofStore
-from verifier.steps.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +83,6 @@ class _Entry:
 
     Attributes:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
-        spec: The job file, once it has been read.
         idle_record: The record after which the job was last found to have nothing to verify.
         open_periods: The pay periods that were open, and not due, when the job was last unloaded.
         missing_shard: If the job is suspended, the digest of the shard for which it waits.
@@ -100,7 +93,6 @@ class _Entry:
 
     job: Job
     status: tuple[State, str] = ("checking", "")
-    spec: JobSpec | None = None
     inspection: Inspection | None = None
     idle_record: str | None = None
     open_periods: Sequence[PayPeriod] = ()
@@ -121,23 +113,13 @@ class _Entry:
         self.settle_at = self.job.time + max(_MIN_SETTLING_PAUSE_SECONDS, self.job.time - self.job.ends_at)
 
     @property
-    def has_pay_periods(self) -> bool:
-        """Whether held pay needs a replay. The chain does not show that, so it is assumed until the file is read."""
-        return self.spec is None or self.spec.round_kind.has_pay_periods
-
-    @property
     def needs_settling(self) -> bool:
-        """Whether it is time to load a swarm for its held pay, even without any worker."""
+        """Whether it is time to load the job for its held pay, even without any worker."""
         job = self.job
-        if not self.has_pay_periods or not job.payroll.steps.held or job.time < self.settle_at:
+        if not job.payroll.steps.held or job.time < self.settle_at:
             return False
         # Only a record makes a period longer, so the rule for long periods is off here.
         return job.has_ended or bool(list_due(self.open_periods, job, num_audits=0))
-
-    @property
-    def has_audited_pay(self) -> bool:
-        """Whether the job is a single replica with held pay, whose release needs no model."""
-        return not self.has_pay_periods and self.job.payroll.steps.held > 0
 
     @property
     def needs_model(self) -> bool:
@@ -182,8 +164,7 @@ class JobTable:
     def is_idle(self) -> bool:
         """Whether no job counts on this verifier."""
         for entry in self._entries.values():
-            owes_pay = entry.needs_settling or entry.has_audited_pay
-            is_finished = entry.job.has_ended and entry.task is None and not owes_pay
+            is_finished = entry.job.has_ended and entry.task is None and not entry.needs_settling
             if entry.status[0] != "refused" and not is_finished:
                 return False
         return True
@@ -225,11 +206,8 @@ class JobTable:
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
     def _can_settle(self, job: Job) -> bool:
-        """Return whether a job has held pay that may need no replay, or whose pay periods are on this machine."""
-        entry = self._entries.get(job.id)
-        may_be_audited = not entry.has_pay_periods if entry and entry.spec else job.terms.replicas == 1
-        has_periods = find_periods_file(self._participant, job.id).exists()
-        return job.payroll.steps.held > 0 and (has_periods or may_be_audited)
+        """Return whether a job has held pay whose pay periods are on this machine."""
+        return job.payroll.steps.held > 0 and find_periods_file(self._participant, job.id).exists()
 
     def _needs_verifier(self, job: Job) -> bool:
         """Return whether a job takes records, or has held pay that this verifier may be able to settle."""
@@ -262,41 +240,27 @@ class JobTable:
         for entry in waiting:
             if len(submitters) < MAX_INSPECTIONS and entry.job.submitter not in submitters:
                 submitters.add(entry.job.submitter)
-                backlog = sum(inspection.remaining_seconds(other.job) for other, inspection in self._find_competing())
-                self._start_task(entry, "inspect", partial(self._inspect, entry, backlog))
+                self._start_task(entry, "inspect", partial(self._inspect, entry))
 
-    def _inspect(self, entry: _Entry, backlog_seconds: float, participant: Participant) -> None:
+    def _inspect(self, entry: _Entry, participant: Participant) -> None:
         job, chain = entry.job, participant.chain
-        spec = entry.spec = require_job_file(participant, job)
+        spec = require_job_file(participant, job)
         pool = None if job.is_accepted else chain.pools.find_pool(job)
         # A successor cannot raise its pool's prices, so they are judged by the job file for which they were set.
         proposed = spec if pool is None else require_proposed_run(participant, pool, spec)
-        require_terms = partial(
-            require_fair_terms,
-            proposed,
-            job.terms,
-            hourly_price=0 if self._policy.machine is None else self._policy.hourly_price,
-            gas_price=chain.network.gas_price,
-        )
         # A job that was accepted before a restart is finished on its terms, whatever the load.
         if not job.is_accepted:
             if self._availability.reason is not None:
                 raise ConfigError("this verifier is paused")
-            require_terms(paid_seconds=0.0, start_seconds=0.0)  # This refuses many jobs without any work.
+            hourly_price = 0 if self._policy.machine is None else self._policy.hourly_price
+            require_fair_terms(proposed, job.terms, hourly_price=hourly_price, gas_price=chain.network.gas_price)
         inspection = inspect_job(participant, job, spec, self._policy, proposed)
-        if not job.is_accepted:
-            require_terms(paid_seconds=inspection.paid_seconds, start_seconds=inspection.start_seconds)
-        require_room(
-            inspection.demand,
-            self._capacity,
-            backlog_seconds=0.0 if job.is_accepted else backlog_seconds,
-            seconds_left=max(0, job.terms.deadline - job.time),
-        )
+        require_room(inspection.demand, self._capacity)
         log.info("Job %d: accepted %s.", job.number, spec.name)
         entry.inspection = inspection
 
     def _start_transactions(self) -> None:
-        """Send what needs no model: an acceptance, the end of an idle job that is closed, or a single replica's pay."""
+        """Send what needs no model: an acceptance, or the end of an idle job that is closed."""
         now = self._clock.now()
         room = _MAX_TRANSACTIONS - sum(entry.task == "send" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
@@ -323,7 +287,7 @@ class JobTable:
         self.has_queue = len(chosen) < len(competing)
         for entry, inspection in competing:
             if entry.job.id not in chosen:
-                self._set_status(entry, "queued", "other jobs take its memory or its time")
+                self._set_status(entry, "queued", "other jobs take its memory")
             elif entry.task is None:
                 self._start_task(entry, "verify", partial(self._verify, entry, inspection))
         for entry in self._entries.values():
@@ -366,19 +330,12 @@ class JobTable:
         corpus = read_corpus(spec, data, partial(fetch_spooled, session, max_bytes=spec.data.shard_bytes))
         # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
         session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
-        folder = participant.directory / job.id
-        qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
-        checker = StepChecker(
-            spec, process.stages_by_class, qualifying_steps, folder=folder / "audits", proofs=ProofStore(session)
-        )
         return JobContext(
             session=session,
             presence=presence,
             corpus=corpus,
             process=process,
-            checker=checker,
-            qualifying_steps=qualifying_steps,
-            audit_seconds=inspection.audit_seconds,
+            main_device=ReplayDevice(process.stages_by_class),
             replay_threads=stack.enter_context(ThreadPoolExecutor(1 + len(spares), "replay")),
             spare_devices=[ReplayDevice(spare.stages_by_class) for spare in spares],
             is_pool=participant.chain.pools.find_pool_number(job) is not None,
@@ -470,17 +427,10 @@ def _to_candidate(entry: _Entry, inspection: Inspection) -> Candidate:
 
 
 def _find_transaction(entry: _Entry) -> Callable[[Participant], None] | None:
-    """Return the task that sends a job's due transaction without its model, or None. A refused job still pays."""
+    """Return the task that sends a job's due transaction without its model, or None."""
     job = entry.job
-    if entry.spec is not None and entry.has_audited_pay:
-        return partial(_release_audited_pay, job, entry.spec)
     if entry.inspection is None or entry.status[0] == "refused" or job.has_ended:
         return None
     if not job.is_accepted or (job.is_closed and not entry.needs_model):
         return partial(send_empty_record, job_id=job.id, spec=entry.inspection.spec)
     return None
-
-
-def _release_audited_pay(job: Job, spec: JobSpec, participant: Participant) -> None:
-    settler = Settler(participant, Feed(participant.coordinator, job.id), spec)
-    settler.send(job, list_audited(participant.chain, job))

@@ -1,16 +1,19 @@
-"""When a round ends, and whom its record pays and drops. Start at `solo.SoloRound.advance`.
+"""When a round ends, and whom its record pays and drops. Start at `round.Round.advance`.
 
 | module | what it does |
 |---|---|
-| `solo`, `swarm` | tell the round of a single replica and the round of a swarm, from top to bottom |
-| `round` | has the parts that both kinds of round call |
+| `round` | tells one round from top to bottom |
 | `state` | holds what outlives a round |
+| `newcomers` | checks the qualifying step of each new worker |
+| `tracker` | follows one replica through the round, and accepts or refuses its updates |
+| `pipeline` | watches a pipeline's local steps and its tensors in the relay, and stops it |
 | `decision` | chooses the steps to pay and the next roster |
 | `drops` | finds the workers to wait for, and the workers to drop |
 | `timeouts` | keeps the clocks of awaited workers |
 | `obstacles` | tests whether the coordinator's storage is why a worker is late |
 | `shards` | awaits a missing shard of the data, and refuses a malformed shard |
-| `records` | sends a record to contracts/Market.sol |
+| `merge` | merges the paid updates into the next checkpoint |
+| `records` | sends a record to contracts/core/Market.sol |
 
 In this package, a step is *paid* if a record lists it as work. That pay is held until its settlement.
 """

@@ -5,7 +5,7 @@ A round calls `decide_round_end` whenever all available steps are checked.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -34,14 +34,13 @@ class RoundSummary:
     Attributes:
         results: The accepted steps of each replica that works in this round.
         drops: The workers to drop, each with the reason. See `verifier.rounds.drops`.
-        eligible: The holders of slots that may be on the next roster. See `verifier.steps.qualifying`.
+        eligible: The holders of slots that may be on the next roster. See `verifier.rounds.newcomers`.
         expected: The workers from which steps can still come. A worker that has left may be finishing the round.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
         failure: The reason to end the job early, if any: training diverges, or steps fail or are too slow here.
-        seconds: The time that the round has lasted.
-        is_past_deadline: Whether a swarm's round waits for no more updates. See `verifier.rounds.swarm`.
+        is_past_deadline: Whether the round waits for no more updates.
         late: The workers whose update has missed that deadline.
-        paces: The steps that each worker of a swarm does in a round. The fastest gets the lowest cursor.
+        paces: The steps that each worker does in a round. The fastest gets the lowest cursor.
     """
 
     results: Sequence[ReplicaResult]
@@ -50,7 +49,6 @@ class RoundSummary:
     expected: Collection[LeaseId]
     compute_ms: Mapping[LeaseId, int]
     failure: Reason | None
-    seconds: float
     is_past_deadline: bool = False
     late: Collection[LeaseId] = ()
     paces: Mapping[LeaseId, int] = field(default_factory=dict)
@@ -77,27 +75,20 @@ class RoundEnd:
     failure: Reason | None
 
 
-@dataclass(frozen=True, kw_only=True)
-class Outlook:
-    """What a record would do if the round ended now. Each kind of round decides from this whether a record is due.
+def is_past_deadline(*, num_delivered: int, num_replicas: int, seconds: float, stated_seconds: int) -> bool:
+    """Return whether a round that has lasted `seconds` should end with the updates that have arrived.
 
-    Attributes:
-        steps: The steps that the record would pay.
-        all_finished: Whether each intact replica has done all its steps of this round.
-        num_intact: The replicas from which steps can still come.
-        num_staffed: The replicas that would work in the next round.
-        starts_training: Whether the record would name the job's first roster.
+    If most replicas have delivered, the rest get a tenth more than the stated time. If most are missing, the cause is
+    probably a shared link, so the round lasts twice the stated time. Short updates never end a round early, because
+    workers could then make the verifier pay for a record after each step.
     """
-
-    steps: int
-    has_drops: bool
-    all_finished: bool
-    num_intact: int
-    num_staffed: int
-    starts_training: bool
-
-
-DueRule = Callable[[JobSpec, RoundSummary, Outlook], bool]
+    if num_delivered == 0:
+        return False
+    if num_delivered == num_replicas:
+        return seconds >= stated_seconds
+    if 2 * num_delivered > num_replicas:
+        return seconds >= stated_seconds + stated_seconds / 10
+    return seconds >= 2 * stated_seconds
 
 
 def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseId, Reason]:
@@ -110,9 +101,7 @@ def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseI
     return {worker: drops[worker] for worker in ordered[:max_drops]}
 
 
-def decide_round_end(
-    spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary, is_due: DueRule
-) -> RoundEnd | None:
+def decide_round_end(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: RoundSummary) -> RoundEnd | None:
     """Return the end of the round, or None if the round should continue. The job's last record is always due."""
     drops = summary.drops
     if summary.failure is not None:  # The job's failure may be why a worker is late, so only faults cost a deposit.
@@ -128,44 +117,26 @@ def decide_round_end(
     steps = sum(result.steps for result in summary.results)
     remaining = spec.training.steps - plan.recorded_steps
 
-    # A single replica does not wait for records, so after a full round it may have done further steps.
-    # The replica's workers then stay on the roster until those steps are paid, even if they have left their slots.
-    has_filled_round = steps > 0 and steps == summary.results[0].plan.steps
-    runs_ahead = spec.round_kind.runs_ahead and has_filled_round and not dropped
-    if runs_ahead:
-        roster = summary.results[0].plan.members
-    else:
-        workers = set(summary.eligible) - drops.keys()
-        cursors = advance_cursors(plan, summary.results)
-        # A pipeline's baselines in the EMA check belong to its workers, so they stay together.
-        pipelines = [result.plan.members for result in summary.results] if spec.training.has_local_steps else []
-        roster = build_roster(
-            spec,
-            workers,
-            cursors=cursors,
-            compute_ms=summary.compute_ms,
-            paces=summary.paces,
-            late=summary.late,
-            pipelines=pipelines if spec.parallelism.stages > 1 else (),
-        )
-
-    if steps == remaining or summary.failure is not None:
-        last = True
-    else:
-        # A closed job waits only for half of the grace period, as the submitter may hold a slot and withhold a step.
-        is_grace_half_over = job.time - job.closes_at >= job.ends_at - job.time
-        has_waited = all_finished or summary.is_past_deadline or is_grace_half_over
-        last = job.is_closed and has_waited and not runs_ahead
-
-    outlook = Outlook(
-        steps=steps,
-        has_drops=bool(dropped),
-        all_finished=all_finished,
-        num_intact=len(intact),
-        num_staffed=0 if job.is_closed else len(list_staffed_replicas(spec, roster)),
-        starts_training=plan.checkpoint is None,
+    # A pipeline's baselines in the EMA check belong to its workers, so they stay together.
+    pipelines = [result.plan.members for result in summary.results] if spec.parallelism.stages > 1 else []
+    roster = build_roster(
+        spec,
+        set(summary.eligible) - drops.keys(),
+        cursors=advance_cursors(plan, summary.results),
+        compute_ms=summary.compute_ms,
+        paces=summary.paces,
+        late=summary.late,
+        pipelines=pipelines,
     )
-    if not last and not is_due(spec, summary, outlook):
+
+    # A closed job waits only for half of the grace period, as the submitter may hold a slot and withhold a step.
+    is_grace_half_over = job.time - job.closes_at >= job.ends_at - job.time
+    has_waited = all_finished or summary.is_past_deadline or is_grace_half_over
+    last = steps == remaining or summary.failure is not None or (job.is_closed and has_waited)
+
+    # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
+    changes_something = steps > 0 or bool(dropped) or bool(list_staffed_replicas(spec, roster))
+    if not (last or summary.is_past_deadline or (all_finished and changes_something)):
         return None
     return RoundEnd(
         results=tuple(summary.results),

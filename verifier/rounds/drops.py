@@ -1,7 +1,16 @@
 """The decision to drop a worker. Start at `DropCheck.find_drops`.
 
-A worker is dropped for a refused step, for adding too little to a swarm (`protocol.laggards`), for staying although it
-was asked to leave, or for being overdue. A silent worker is dropped in four stages:
+Only this module names the workers to drop. The others supply the facts:
+
+| a worker is dropped for | the facts come from |
+|---|---|
+| a false or malformed update | `tracker`, or after the record, `verifier.audits.auditor` |
+| a false qualifying step | `newcomers` |
+| ending its pipeline's steps, or withholding its update there | `pipeline` and `tracker`; see `_find_pipeline_drops` |
+| adding too little, or staying although it was asked to leave | `protocol.laggards` |
+| being overdue | `timeouts` |
+
+A silent worker is dropped in four stages:
 
 1. A worker that has all its inputs and has not sent its output is *awaited* (`find_wait`).
 2. The loop adds each second of waiting to the worker's clock. After the `Deadline`, the worker is *overdue*.
@@ -10,14 +19,13 @@ was asked to leave, or for being overdue. A silent worker is dropped in four sta
 4. `find_drops` names the worker for the next record, with which the contract frees the slot. A worker that has no pay
    yet also loses its deposit.
 
-In a pipeline with counted local steps, the tracker names the drops, once the other stages have delivered their updates.
+A pipeline with counted steps skips the third stage, and is stopped. The record waits for the other stages' updates.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
-from typing import TypeGuard
 
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import Job, Lease, LeaseId
@@ -25,13 +33,12 @@ from sentinel_market.protocol.messages import Reason
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
 from verifier.rounds.state import VerifierState
 from verifier.rounds.timeouts import Deadline
-from verifier.steps.local_steps import LocalStepsTracker
-from verifier.steps.tracker import ReplicaTracker, StepStatus
+from verifier.rounds.tracker import ReplicaTracker, Status
 
 
 @dataclass(frozen=True, kw_only=True)
 class Wait:
-    """The wait for the worker that holds up a replica, or for a swarm's newcomer.
+    """The wait for the worker that holds up a replica, or for a newcomer.
 
     Attributes:
         message: A key that identifies the awaited message, or None for a newcomer.
@@ -64,16 +71,17 @@ class DropCheck:
         drops = self._find_unwanted_drops()
         caught = self.find_caught()
 
-        # A swarm's newcomer must post its qualifying step in time.
+        # A newcomer must post its qualifying step in time.
         for wait in self._list_newcomer_waits():
             if wait.is_overdue:
                 drops[wait.worker] = Reason(cause=wait.deadline.cause)
 
         for tracker in self._trackers:
-            awaited = None if _owes_updates(tracker) else self.find_wait(tracker)
+            awaited = None if tracker.has_counted_steps else self.find_wait(tracker)
             # Beside a caught worker no step is recorded, so a drop would cost a worker without pay its deposit.
             is_recorded = caught.keys().isdisjoint(tracker.members)
-            for worker, reason in tracker.drops.items():
+            for stage, reason in _find_pipeline_drops(tracker, snapshot.job).items():
+                worker = tracker.members[stage]
                 if is_recorded or snapshot.leases[worker].earned:
                     drops[worker] = reason
             if tracker.fault is not None:
@@ -109,20 +117,19 @@ class DropCheck:
         droppable = find_droppable(members, job, self._clocks.witnessed)
         if not is_staffed:  # A worker that was asked to leave owes no further step.
             droppable -= self._state.snapshot.laggards
-        if isinstance(tracker, LocalStepsTracker) and tracker.has_lost_steps:
+        if tracker.has_lost_steps:
             droppable.clear()
         deadline = self._find_deadline(worker, tracker.progress_marker, has_left=job.is_closed or not is_staffed)
         wait = Wait(worker=worker, message=tracker.progress_marker, deadline=deadline, can_blame=worker in droppable)
-        if _owes_updates(tracker):  # Whoever has left, the other stages get their time to deliver.
+        if tracker.has_counted_steps:  # Whoever has left, the other stages get their time to deliver.
             return wait
         if wait.is_overdue and not wait.can_blame:
             return None
         if is_staffed:
             return wait
 
-        # In a closed swarm, each stage leaves as soon as it has delivered, while the others may still be at work.
-        is_finishing = job.is_closed and self._context.session.spec.round_kind.finishes_round_after_close
-        if is_finishing and worker in job.holders:
+        # In a closed job, each stage leaves as soon as it has delivered, while the others may still be at work.
+        if job.is_closed and worker in job.holders:
             return wait
         # A member has left in mid-round. Waiting is useful only if that member can be blamed.
         return wait if droppable else None
@@ -136,7 +143,7 @@ class DropCheck:
         """Forgive the workers' delays if the coordinator lacks a blob that the workers need, or refuses uploads."""
         state, snapshot = self._state, self._state.snapshot
         for tracker in self._trackers:
-            if isinstance(tracker, LocalStepsTracker) and tracker.is_relay_full:
+            if tracker.is_relay_full:
                 self._clocks.excuse(tracker.members)
         waits = [wait for wait in self.list_waits() if wait.can_blame]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
@@ -151,28 +158,28 @@ class DropCheck:
         if state.storage.find_obstacle(snapshot, is_overdue=bool(overdue), is_reported=is_reported) or has_lost_shard:
             self._clocks.excuse(snapshot.leases)
 
-    def check_overdue_step(self, tracker: ReplicaTracker) -> StepStatus:
-        """Test whether the job, or a false input from another stage, explains why a replica's worker is overdue.
+    def check_overdue_step(self, tracker: ReplicaTracker) -> Status:
+        """Test whether the job, or a malformed input from another stage, explains why a replica's worker is overdue.
 
         Returns:
-            FAILED if the step fails here too, REFUSED if an input is false, and otherwise INCOMPLETE.
+            FAILED if the step fails here too, ABANDONED if an input is malformed, and otherwise INCOMPLETE.
         """
         wait = self.find_wait(tracker)
-        if _owes_updates(tracker):
+        if tracker.has_counted_steps:
             return self._check_stalled_pipeline(tracker, wait)
         if wait is None or not wait.is_overdue or tracker.has_tried_awaited_step:
-            return StepStatus.INCOMPLETE
+            return Status.INCOMPLETE
         if not self._may_be_job_fault(tracker, wait):
-            return tracker.audit_awaited_inputs()
+            return tracker.check_awaited_inputs()
         # Another replica's update would show that the job works, and a trial here could hold up the round's record.
         if any(other and not other.is_overdue for other in map(self.find_wait, self._trackers)):
-            return StepStatus.INCOMPLETE
+            return Status.INCOMPLETE
         return tracker.try_awaited_step()
 
-    def _check_stalled_pipeline(self, tracker: LocalStepsTracker, wait: Wait | None) -> StepStatus:
+    def _check_stalled_pipeline(self, tracker: ReplicaTracker, wait: Wait | None) -> Status:
         """Give up an overdue stage of a pipeline with counted steps. The record waits for the other stages' updates."""
         if wait is None:
-            return StepStatus.INCOMPLETE
+            return Status.INCOMPLETE
         session = self._context.session
         allowed = session.spec.rounds.step_seconds + session.participant.chain.network.contact_seconds
         is_stalled = (
@@ -182,7 +189,7 @@ class DropCheck:
         )
         if wait.is_overdue or is_stalled:
             tracker.give_up_awaited(Reason(cause=wait.deadline.cause if wait.is_overdue else Cause.TOO_SLOW))
-        return StepStatus.INCOMPLETE
+        return Status.INCOMPLETE
 
     def _find_unwanted_drops(self) -> dict[LeaseId, Reason]:
         """Return the drops of workers that were asked to leave. An unpaid worker gets time, to keep its deposit."""
@@ -225,9 +232,26 @@ class DropCheck:
         return self._clocks.deadline(lease, message, self._context.presence.statuses, has_left=has_left)
 
 
-def _owes_updates(tracker: ReplicaTracker) -> TypeGuard[LocalStepsTracker]:
-    """Return whether a replica is a pipeline with counted steps, whose round goes on although a stage drops out."""
-    return isinstance(tracker, LocalStepsTracker) and tracker.has_counted_steps
+def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]:
+    """Return the stages of a pipeline to drop once its round is over, besides the stage with a `fault`."""
+    watch = tracker.watch
+    if watch is None or not tracker.is_finished:
+        return {}
+    if tracker.has_failed_audit:  # No step is recorded, so a drop could cost the liar's victim its deposit.
+        return {}
+    drops = {stage: fault.to_drop() for stage, fault in tracker.refusals.items()}
+    # A neighbour's false tensor can cause NaN or Inf, so only the verifier's own computation shows who is to blame.
+    if tracker.nan_reporter is not None and not tracker.steps:
+        return drops | dict([tracker.nan_cause] if tracker.nan_cause else [])
+    # The submitter chooses when its job closes, and a new feed has the messages in another order.
+    if job.is_closed or (tracker.has_lost_steps and not tracker.steps):
+        return drops
+    if tracker.has_counted_steps and not watch.is_void:
+        flooder = watch.find_flooder()
+        if flooder is not None and tracker.undelivered:  # The other stages may have counted fewer steps.
+            return drops | {flooder: Reason(cause=Cause.MALFORMED, details="it has flooded the feed")}
+        drops = dict.fromkeys(tracker.undelivered, Reason(cause=Cause.NO_UPDATE)) | drops
+    return drops | watch.offences
 
 
 def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:

@@ -14,7 +14,7 @@ from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.outbox import read_blob
 from sentinel_market.node.snapshot import JobSnapshot
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.steps.context import JobContext
+from verifier.context import JobContext
 
 log = logging.getLogger(__name__)
 

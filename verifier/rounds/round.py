@@ -1,6 +1,8 @@
-"""The parts that both kinds of round call. Read `verifier.rounds.solo` or `verifier.rounds.swarm` first, for the order.
+"""One round, from its first step to its record. Start at `Round.advance`.
 
-A subclass implements the abstract methods of `Round`, and overrides no other method.
+Each replica delivers one update for each stage, all from the same weights, and then waits. The verifier merges the
+updates that arrive before the deadline, and its record names the merged update for everybody to apply. The record only
+holds the pay, and the audits that release it run in `verifier.audits.auditor`.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
 identifies the round.
@@ -9,75 +11,95 @@ identifies the round.
 from __future__ import annotations
 
 import itertools
-import logging
-import math
-from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, Generic, TypeVar
+from functools import cached_property
+from typing import Final
 
-from torch import Tensor
-
-from sentinel_market.protocol.causes import Trigger
+from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import MAX_FINDINGS, EmaHistory, Reason, RoundMessage
-from sentinel_market.protocol.rounds import ReplicaPlan, build_record
+from sentinel_market.protocol.messages import MAX_FINDINGS, Reason, RoundMessage
+from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, build_record, choose_replicas, measure_paces
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
-from verifier.rounds.decision import RoundEnd, RoundSummary
+from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end, is_past_deadline
 from verifier.rounds.drops import DropCheck
+from verifier.rounds.merge import merge_updates
+from verifier.rounds.pipeline import RoundStart
 from verifier.rounds.state import VerifierState
-from verifier.steps.tracker import ReplicaTracker, StepStatus
-
-log = logging.getLogger(__name__)
+from verifier.rounds.tracker import ReplicaTracker, Status
 
 MAX_PROCESS_FAILURES: Final = 3
 """When the job's process has failed this often in one round, the verifier ends the job."""
+_OPENING_RECORDS: Final = 2
+"""The acceptance and the first roster have no work, and the start fee pays for them."""
 
-TrackerT = TypeVar("TrackerT", bound=ReplicaTracker)
 
+class Round:
+    """The verifier's progress in one round. The weights and the outer optimizer's state stay on the disk.
 
-class Round(ABC, Generic[TrackerT]):
-    """The verifier's progress in one round.
+    Args:
+        has_lost_feed: Whether the coordinator has lost the feed during this round.
 
     Attributes:
         start: The job on the chain when the round began.
         weights: The trained weights with which the round began, by stage.
-        trackers: The accepted steps of each replica of the plan.
+        trackers: The work of each replica of the plan.
         due: The end of the round, if a record is due.
         record: The record whose message is published, and which the loop then sends.
         process_failures: The errors with which the job's process has failed in this round.
     """
 
-    def __init__(self, state: VerifierState, weights: Sequence[Tensor]) -> None:
+    def __init__(self, state: VerifierState, *, has_lost_feed: bool) -> None:
+        self.start = state.snapshot
+        self.weights = [stage.extract_weights() for stage in state.checkpoints.load(state.snapshot)]
         self._state = state
-        self._context = state.context
         self._session = state.context.session
         self._clock = self._session.participant.clock
         self._began_at = self._clock.now()
-        self._always_audited = set(state.reporter.findings)
+        self._has_lost_feed = has_lost_feed
         self._shard_failure: Reason | None = None
         self._was_closed = False  # Whether the job was closed when `record` was decided.
-        self.start = state.snapshot
-        self.weights = weights
+        self._is_past_deadline = False  # The deadline has passed, and all messages before it are checked.
+        self._has_diverged = False  # The merge, or a trial step from the job's weights, has given NaN or Inf.
         self.trackers = [self._make_tracker(replica) for replica in self.start.plan.replicas]
         self.drops = DropCheck(state, self.trackers)
         self.due: RoundEnd | None = None
         self.record: RoundRecord | None = None
         self.process_failures: list[ProcessFailedError] = []
 
-    @abstractmethod
     def advance(self) -> bool:
         """Do the work that is possible now. Return True to be called again at once, or False to wait for news."""
+        # 1. Check what has arrived.
+        if self._check_work():
+            return True
 
-    @abstractmethod
-    def _find_due_end(self) -> RoundEnd | None:
-        """Return the end of the round, or None if the round should continue."""
+        # 2. Decide whether a record is due, and whom it pays and drops.
+        self.due = end = self._decide()
+        if end is None or self._must_wait(end):
+            return False
 
-    @abstractmethod
-    def _make_tracker(self, replica: ReplicaPlan) -> TrackerT:
-        """Return a tracker that begins at the replica's first step of this round."""
+        # 3. Take in an update that has just arrived, because it can change the record.
+        self._session.feed.poll()
+        if self._check_work():
+            return True
+
+        # 4. Merge the paid updates. If that gives NaN or Inf, decide again.
+        try:
+            manifest, harmful = self._merge(self._list_paid(end))
+        except NonFiniteError:
+            self._has_diverged = True
+            return True
+
+        # 5. Publish the round's message with the merged update. The loop then sends the record.
+        self._save_strike_outs()
+        self._publish(end, manifest, harmful)
+        return False
 
     @property
     def can_compute(self) -> bool:
@@ -112,101 +134,196 @@ class Round(ABC, Generic[TrackerT]):
         if shards.missing and not any(map(self._may_earn, self.trackers)):
             shards.is_suspended = True
 
-    def _may_earn(self, tracker: TrackerT) -> bool:
+    def _may_earn(self, tracker: ReplicaTracker) -> bool:
         """Return whether a replica has unpaid steps, or is still at work."""
         return tracker.result().steps > 0 or self.drops.find_wait(tracker) is not None
 
-    # Check the steps.
+    # 1. Check what has arrived.
 
-    def _begin_checks(self) -> bool:
-        """Return whether the steps that have arrived should be checked now. If so, first check the storage."""
-        if self._state.snapshot.job.has_ended or not self.can_compute:
+    def _check_work(self) -> bool:
+        """Check the qualifying steps, the local steps and the updates. Return whether anything has changed."""
+        state = self._state
+        if state.snapshot.job.has_ended or not self.can_compute:
             return False
         self.drops.check_storage()
-        return True
+        newcomers = [] if self._shard_failure or state.shards.missing else state.newcomers.check(state.snapshot)
+        state.clocks.excuse(newcomers)
+        is_over = self._has_deadline_passed()
+        has_progressed = bool(newcomers) or is_over != self._is_past_deadline
 
-    def _check_replica(self, index: int, *, is_past_deadline: bool = False) -> bool:
-        """Check the next step of `trackers[index]`, and act on the result. Return whether anything has changed.
+        # No update is late until all messages before the deadline are checked. Reset first, in case a check raises.
+        self._is_past_deadline = False
+        for index, tracker in enumerate(self.trackers):
+            if tracker.spec != self._find_spec(tracker.plan):  # See `Newcomers.find_class`.
+                self.trackers[index] = self._make_tracker(tracker.plan)
+        has_progressed |= self._check_replicas(is_past_deadline=is_over)
+        has_progressed |= self._check_nan_reports()
+        self._is_past_deadline = is_over
+        has_progressed |= self._check_weights()
+        return has_progressed
 
-        Args:
-            is_past_deadline: Whether a swarm waits for no more updates, so that an incomplete step is about to be late.
-        """
-        tracker = self.trackers[index]
-        if self._lacks_audits(tracker):
-            # The tensors of accepted steps are not kept, so check this replica's round again from its start.
-            self.trackers[index] = self._make_tracker(tracker.replica_plan)
-            return True
-        if not tracker.is_open:
-            return False
+    def _check_replicas(self, *, is_past_deadline: bool) -> bool:
+        """Check one replica after the other, while the next updates download. Return whether anything has changed."""
+        has_progressed = False
+        trackers = [tracker for tracker in self.trackers if tracker.is_open]
+        downloader = ThreadPoolExecutor(1, "download")
+        try:
+            for tracker in trackers:
+                tracker.start_download(downloader)
+            for tracker in trackers:
+                try:
+                    has_changed = self._check_replica(tracker, is_past_deadline=is_past_deadline)
+                finally:
+                    tracker.free_rows()  # Only one replica's rows are in memory at a time.
+                if has_changed:  # Checking all replicas can take minutes, in which the device should not idle.
+                    self._state.auditor.advance(self._state.snapshot)
+                    has_progressed = True
+        finally:
+            downloader.shutdown(cancel_futures=True)
+        return has_progressed
 
-        status = tracker.check_next_step(self._always_audited)
-        if status is StepStatus.INCOMPLETE and is_past_deadline:
-            status = tracker.check_late_step()
-        if status is StepStatus.INCOMPLETE:
+    def _check_replica(self, tracker: ReplicaTracker, *, is_past_deadline: bool) -> bool:
+        """Check an open replica, and act on the result. Return whether anything has changed."""
+        status = tracker.check_work()
+        if status is Status.INCOMPLETE and is_past_deadline:
+            status = tracker.check_late_work()
+        if status is Status.INCOMPLETE:
             status = self.drops.check_overdue_step(tracker)
 
-        members = tracker.members
-        if status is StepStatus.ACCEPTED:
-            self._state.clocks.excuse(members, self._session.spec.update_seconds)
-        elif status is StepStatus.REFUSED:
+        if status is Status.ACCEPTED:
+            self._state.clocks.excuse(tracker.members, self._session.spec.update_seconds)
+        elif status is Status.REFUSED:
             self._accuse(tracker)
-        elif status is StepStatus.FAILED:
-            self._always_audited.update(members)  # An earlier false step may have caused the failure.
-        return status is not StepStatus.INCOMPLETE
+        return status is not Status.INCOMPLETE
 
-    def _lacks_audits(self, tracker: TrackerT) -> bool:
-        """Return whether a step was accepted without an audit that has become necessary since."""
-        return any(worker in self._always_audited for worker, _ in tracker.unaudited)
-
-    def _accuse(self, tracker: TrackerT) -> None:
+    def _accuse(self, tracker: ReplicaTracker) -> None:
         fault = tracker.fault
         assert fault is not None
         self._state.reporter.accuse(tracker.leases[fault.stage], tracker.replica, fault)
-        self._always_audited.add(tracker.members[fault.stage])  # Its earlier steps may be false too.
-        if fault.trigger is Trigger.QUALIFYING_STEP:
-            log.warning("%s", self._context.process.describe_mismatch())
         self._state.clocks.excuse(tracker.members)  # The other stages may have waited for the faulty stage.
 
-    # Decide whether the round can end.
+    def _check_nan_reports(self) -> bool:
+        """If no replica delivers, compute the local steps of the first that reports NaN or Inf.
 
-    def _update_due(self) -> RoundEnd | None:
-        """Set `due`, and return it. No record is due after the job's end, or while a checkpoint must be uploaded."""
-        may_record = not self._state.snapshot.job.has_ended and not self._state.checkpoints.is_awaited
-        self.due = self._find_due_end() if may_record else None
-        return self.due
+        If the steps diverge here too, the job ends. Otherwise a worker has lied, and is dropped.
 
-    def _summarize(self, *, pays: bool = True) -> RoundSummary:
-        """Return what the decision needs to know about the round. With `pays=False`, no step counts."""
+        Returns:
+            Whether local steps were computed.
+        """
+        reports = [tracker for tracker in self.trackers if tracker.reports_nan]
+        # Only the first report is tested, and only while no update has arrived. An update shows that the job works.
+        if self._num_delivered or not reports or any(map(self.drops.find_wait, self.trackers)):
+            return False
+        first = reports[0]
+        if first.fault or first.failure:
+            return False
+        first.check_nan_report()
+        if first.fault is not None:
+            self._accuse(first)
+        return True
+
+    def _check_weights(self) -> bool:
+        """After a replay has given NaN or Inf, end the job if a step from the newest weights diverges too.
+
+        The replay alone must not end the job, because it may have begun from the weights of a much earlier round.
+
+        Returns:
+            Whether a step was computed.
+        """
+        replayer = self._state.replayer
+        tracker = next((tracker for tracker in self.trackers if not tracker.awaits_shard), None)
+        if tracker is None or not replayer.suspects_divergence or self._has_diverged:
+            return False
+        try:
+            tracker.run_trial_step(self.weights)
+            replayer.suspects_divergence = False
+        except NonFiniteError:
+            self._has_diverged = True
+        return True
+
+    def _has_deadline_passed(self) -> bool:
+        """Return `is_past_deadline` for this round. An outage restarts the timer, as it may have delayed workers."""
+        return is_past_deadline(
+            num_delivered=self._num_delivered,
+            num_replicas=len(self.trackers),
+            seconds=self._clock.now() - max(self._began_at, self._state.clocks.outage_at),
+            stated_seconds=self._session.spec.rounds.seconds,
+        )
+
+    @property
+    def _num_delivered(self) -> int:
+        return sum(tracker.result().steps > 0 for tracker in self.trackers)
+
+    def _find_spec(self, replica: ReplicaPlan) -> JobSpec:
+        """Return the job in the class of a replica's workers. A mixed job has a single stage."""
+        return self._session.spec.in_class(self._state.newcomers.find_class(self.start.leases[replica.members[0]]))
+
+    def _make_tracker(self, replica: ReplicaPlan) -> ReplicaTracker:
+        return ReplicaTracker(self._state, self._round_start, replica, spec=self._find_spec(replica))
+
+    @cached_property
+    def _round_start(self) -> RoundStart:
+        return RoundStart(
+            snapshot=self.start,
+            weights=self.weights,
+            weights_digests=[digest_weights(weights) for weights in self.weights],
+            recorded_at=self._recorded_at,
+            has_lost_feed=self._has_lost_feed,
+        )
+
+    @cached_property
+    def _recorded_at(self) -> float:
+        """The clock's time of the previous record. After an idle time, that is long before this object was made."""
+        job = self.start.job
+        age = job.time - self._session.participant.chain.market.list_record_times(job)[-1]
+        return self._began_at - age
+
+    # 2. Decide whether the round can end.
+
+    def _decide(self) -> RoundEnd | None:
+        """Return the end of the round, or None. No record is due after the job's end, or while an upload is awaited."""
         snapshot = self._state.snapshot
-        caught = self.drops.find_caught().keys()
-        results = []
+        if snapshot.job.has_ended or self._state.checkpoints.is_awaited:
+            return None
+        return decide_round_end(self._session.spec, snapshot.plan, snapshot.job, summary=self._summarize())
+
+    def _summarize(self) -> RoundSummary:
+        """Return the facts on which the decision rests."""
+        state = self._state
+        results = self._list_results()
         compute_ms: dict[LeaseId, int] = {}
-        expected = set(snapshot.job.holders)  # The workers from which steps can still come.
+        late = set()
         for tracker in self.trackers:
-            result = tracker.result()
-            is_paid = pays and caught.isdisjoint(tracker.members) and self._is_payable(tracker)
-            results.append(result if is_paid else replace(result, steps=0))
             compute_ms |= tracker.compute_ms
-            if self.drops.find_wait(tracker) is not None:
-                expected.update(result.plan.members)
-            elif tracker.is_open or tracker.reports_nan or tracker.is_abandoned:
-                expected.difference_update(result.plan.members)
-        # Once the wait for a shard is over, the finished steps are paid at once.
-        seconds = math.inf if self._state.shards.missing else self._clock.now() - self._began_at
+            # The neighbours of a late stage count as fast, so the next roster puts them into another pipeline.
+            if self._is_past_deadline and tracker.awaited_worker:
+                late.add(tracker.awaited_worker)
+                compute_ms |= dict.fromkeys(tracker.members, 0)
+        # While a shard is missing, no further round starts: the workers without data would become laggards.
+        eligible = set() if state.shards.missing else state.newcomers.list_eligible(state.snapshot)
         return RoundSummary(
             results=results,
             drops=self.drops.find_drops(),
-            eligible=self._state.newcomers.list_eligible(snapshot) - self._state.auditor.turned_away,
-            expected=expected,
+            eligible=eligible - state.auditor.turned_away,
+            expected=self._list_expected(),
             compute_ms=compute_ms,
             failure=self._find_failure(),
-            seconds=seconds,
+            is_past_deadline=self._is_past_deadline,
+            late=late,
+            paces=measure_paces(results, self.start.recent_records),
         )
 
-    def _is_payable(self, tracker: TrackerT) -> bool:
+    def _list_results(self) -> list[ReplicaResult]:
+        """Return the steps that a record may pay, by replica."""
+        caught = self.drops.find_caught().keys()
+        results = []
+        for tracker in self.trackers:
+            is_paid = not self._has_diverged and caught.isdisjoint(tracker.members) and self._is_payable(tracker)
+            results.append(tracker.result() if is_paid else replace(tracker.result(), steps=0))
+        return results
+
+    def _is_payable(self, tracker: ReplicaTracker) -> bool:
         """Return whether a record may pay a replica's accepted steps."""
-        if not self.can_compute and self._lacks_audits(tracker):
-            return False
         # A worker that has left can be reported only during the slashable period. Its steps are paid only in the first
         # half of that period, so that there is time left to report a false step.
         snapshot = self._state.snapshot
@@ -214,37 +331,80 @@ class Round(ABC, Generic[TrackerT]):
         slashable_period = self._session.participant.chain.deployment.slashable_period
         return snapshot.job.time < first_departure + slashable_period // 2
 
+    def _list_expected(self) -> set[LeaseId]:
+        """Return the workers from which steps can still come."""
+        if self._state.shards.missing:  # Wait only for the replicas that have data.
+            return {member for tracker in self.trackers if self._may_earn(tracker) for member in tracker.members}
+        expected = set(self._state.snapshot.job.holders)
+        for tracker in self.trackers:
+            if self.drops.find_wait(tracker) is not None:
+                expected.update(tracker.members)
+            elif tracker.is_open or tracker.is_abandoned:
+                expected.difference_update(tracker.members)
+        return expected
+
     def _find_failure(self) -> Reason | None:
         """Return the reason to end the job early, or None."""
-        for tracker in self.trackers:
-            if tracker.failure is not None:
-                return tracker.failure
+        if self._has_diverged:
+            return Reason(cause=Cause.DIVERGED)
+        damage = self._state.auditor.find_damage(self._state.snapshot.job)
+        for failure in (damage, *(tracker.failure for tracker in self.trackers)):
+            if failure is not None:
+                return failure
         if not self.can_compute:
             return Reason.from_error(f"the verifier cannot replay its steps: {self.process_failures[-1]}")
         return self._shard_failure or self._state.newcomers.failure
 
-    # Publish the decision.
+    def _must_wait(self, end: RoundEnd) -> bool:
+        """Return whether a due record waits. The record of a closed job cannot wait, or nobody would be paid."""
+        if self._state.snapshot.job.is_closed:
+            return False
+        if self.can_compute and self._state.auditor.is_deciding_damage:
+            return True
+        if self._list_paid(end):
+            # False updates take no time. They must not use up a pool's steps before a replay can find them.
+            takes_its_time = self._state.context.is_pool and end.failure is None
+        else:
+            # Nobody pays for the gas of a record without work, and any stranger can cause one after the other.
+            takes_its_time = not end.last and not self.start.plan.parent_steps
+            takes_its_time &= self.start.job.rounds > _OPENING_RECORDS and not self._resumes_training(end)
+        return takes_its_time and self._clock.now() - self._recorded_at < self._session.spec.rounds.seconds
 
-    def _list_paid(self, end: RoundEnd) -> list[TrackerT]:
+    def _resumes_training(self, end: RoundEnd) -> bool:
+        """Return whether a record gives an idle job a replica. Two such records never follow each other."""
+        plan = self.start.plan
+        return not plan.replicas and bool(choose_replicas(self._session.spec, end.roster, plan.cursors))
+
+    def _list_paid(self, end: RoundEnd) -> list[ReplicaTracker]:
         pairs = zip(self.trackers, end.results, strict=True)
         return [tracker for tracker, result in pairs if result.steps]
 
-    def _publish(
-        self,
-        end: RoundEnd,
-        manifest: bytes,
-        *,
-        ema: tuple[EmaHistory, ...] = (),
-        flagged: tuple[int, ...] = (),
-        left_out: tuple[int, ...] = (),
-        struck: tuple[int, ...] = (),
-    ) -> None:
-        """Set `record`, and publish the round's message with the record's checkpoint.
+    # 4. Merge.
 
-        Args:
-            manifest: The manifest of the checkpoint after the paid steps.
-            ema, flagged, left_out, struck: As in `RoundMessage`.
-        """
+    def _merge(self, paid: Sequence[ReplicaTracker]) -> tuple[bytes, tuple[int, ...]]:
+        """Return the result of `merge_updates`. Also raises NonFiniteError if the job's final weights diverge."""
+        checkpoints = self._state.checkpoints
+        if not paid:
+            return checkpoints.newest, ()
+        # Without a process, the loss is not checked. The record then ends the job, and must still pay.
+        manifest, harmful = merge_updates(self._state, paid, checks_loss=self.can_compute)
+        # No worker trains from the final weights, so only a trial step can show divergence before the job completes.
+        steps = self.start.plan.recorded_steps + sum(tracker.steps for tracker in paid)
+        if steps == self._session.spec.training.steps and self.can_compute:
+            paid[0].run_trial_step(checkpoints.read_weights(digest_blob(manifest)))
+        return manifest, harmful
+
+    # 5. Publish.
+
+    def _save_strike_outs(self) -> None:
+        """Save the replicas that are struck, also those that the record does not pay. Each will be replayed."""
+        for tracker in self.trackers:
+            if tracker.suspicion is not None:
+                self._state.auditor.add_strike_out(tracker.store(), tracker.suspicion)
+                tracker.free_rows()
+
+    def _publish(self, end: RoundEnd, manifest: bytes, harmful: tuple[int, ...]) -> None:
+        """Set `record`, and publish the round's message. The other arguments are the result of `merge_updates`."""
         session = self._session
         checkpoints = self._state.checkpoints
         plan = self.start.plan
@@ -260,17 +420,18 @@ class Round(ABC, Generic[TrackerT]):
             faulty=end.faulty,
             last=end.last,
         )
-        findings = self._state.findings
+        findings, ema_checks = self._state.findings, self._state.ema_checks
+        struck = tuple(tracker.replica for tracker in paid if tracker.suspicion)
         message = RoundMessage(
             job=record.job,
             record=record,
-            flagged=flagged,
-            left_out=left_out,
+            flagged=tuple(tracker.replica for tracker in paid if tracker.is_flagged),
+            left_out=(*harmful, *struck),
             struck=struck,
             drops=tuple(end.dropped[worker] for worker in record.dropped),
             findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,
-            ema=ema,
+            ema=ema_checks.summarize([tracker.members for tracker in paid]),
         )
 
         # Only the last checkpoint's tensors go with the message, because the others can be rebuilt from the updates.
@@ -282,3 +443,4 @@ class Round(ABC, Generic[TrackerT]):
         session.publish(message, label=plan.parent, blobs=itertools.chain(merged, state))
         self.record = record
         self._was_closed = is_closed
+        ema_checks.merged = [tracker.members for tracker in paid if tracker.replica not in message.left_out]

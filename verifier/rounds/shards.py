@@ -18,8 +18,8 @@ from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, MissingShar
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Reason
-from verifier.steps.context import JobContext
-from verifier.steps.inbox import fetch_spooled
+from verifier.audits.spool import fetch_spooled
+from verifier.context import JobContext
 
 SHARD_WAIT_SECONDS: Final = 600
 """A job keeps its workers for this long while a shard is missing."""
@@ -111,10 +111,8 @@ class ShardCheck:
         assert self._context.corpus.read_shard is not None
         self._context.corpus.read_shard(digest)
         session = self._context.session
-        if session.spec.round_kind.has_pay_periods:
-            # The corpus may have had the shard in memory, but a later replay needs it on the disk.
-            spooled = fetch_spooled(session, digest, max_bytes=session.spec.data.shard_bytes)
-            if spooled is None:
-                raise MissingShardError(digest)
+        # The corpus may have had the shard in memory, but a later replay needs it on the disk.
+        if fetch_spooled(session, digest, max_bytes=session.spec.data.shard_bytes) is None:
+            raise MissingShardError(digest)
         self._checked.add(digest)
         self._lost.discard(digest)

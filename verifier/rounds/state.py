@@ -7,16 +7,17 @@ from dataclasses import replace
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Finding
 from verifier.audits.auditor import Auditor
+from verifier.audits.ema import EmaChecks
+from verifier.audits.replica import Replayer
 from verifier.checkpoints.evaluation import ValidationEvaluator
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.checkpoints.weights import WeightsCheck
+from verifier.context import JobContext
+from verifier.court.qualifying import QualifyingSteps
 from verifier.court.reporter import Reporter
+from verifier.rounds.newcomers import Newcomers
 from verifier.rounds.obstacles import StorageCheck
 from verifier.rounds.shards import ShardCheck
 from verifier.rounds.timeouts import WorkerClocks
-from verifier.steps.context import JobContext
-from verifier.steps.ema import EmaChecks
-from verifier.steps.qualifying import Newcomers
 
 
 class VerifierState:
@@ -31,21 +32,18 @@ class VerifierState:
         self.context = context
         self.snapshot = session.snapshot
         self.checkpoints = CheckpointManager(session, context.stages)
-        self.weights_check = WeightsCheck(context, self.checkpoints)
         self.evaluator = ValidationEvaluator(context, self.checkpoints)
         self.storage = StorageCheck(context, self.checkpoints)
         self.shards = ShardCheck(context)
-        self.reporter = Reporter(session, context.qualifying_steps)
-        self.newcomers = Newcomers(
-            session, context.process, context.corpus, context.qualifying_steps, device=context.checker.device
+        self.qualifying_steps = QualifyingSteps(
+            session.participant.directory / session.job_id / "qualifying_steps", session.spec
         )
+        self.reporter = Reporter(session, self.qualifying_steps)
+        self.newcomers = Newcomers(context, self.qualifying_steps)
         self.ema_checks = EmaChecks(context)
+        self.replayer = Replayer(session)
         self.auditor = Auditor(
-            context,
-            self.checkpoints,
-            reporter=self.reporter,
-            weights_check=self.weights_check,
-            ema_checks=self.ema_checks,
+            context, self.checkpoints, reporter=self.reporter, replayer=self.replayer, ema_checks=self.ema_checks
         )
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)

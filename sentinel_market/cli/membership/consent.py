@@ -26,7 +26,7 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings
 
 _PRETRAINING_TRAFFIC: Final = {"worker": "10 to 40 GB of traffic", "verifier": "100 to 1,000 GB of traffic"}
-"""Both directions together, rounded from `lab.bench.traffic`."""
+"""Both directions together, rounded from the quotes of 1.1B and 4B parameters on 64 cards."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +97,7 @@ def describe_terms(
 
 def describe_traffic(machine: Machine | None, role: ListedRole) -> str:
     """Return the traffic of a day: that of a large run, and the most that a measured link carries."""
-    from sentinel_market.node.estimates.traffic import describe_link_traffic  # It is slow to import.
+    from sentinel_market.submitter.quoting.traffic import describe_link_traffic  # It is slow to import.
 
     text = f"By our calculation, a {role} in a large pretraining run has {_PRETRAINING_TRAFFIC[role]} a day."
     if machine is not None:
@@ -128,9 +128,9 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
     max_reserved = stake if options.max_stake is None else min(stake, options.max_stake)
     return {
         "Held pay": (
-            "A single replica pays after each round. A swarm holds your pay until one random update has passed its "
-            f"audit. That is usually due after a fifth of the job or {_describe_period(MAX_PERIOD_SECONDS)}, whichever "
-            "is sooner, and a queue of audits can add days. `sentinel status` says when it is due."
+            "A job holds your pay until one random update has passed its audit. That is usually due after a fifth of "
+            f"the job or {_describe_period(MAX_PERIOD_SECONDS)}, whichever is sooner, and a queue of audits can add "
+            "days. `sentinel status` says when it is due."
         ),
         "Reserved": (
             f"A job reserves up to {show_amount(max_reserved)} until you have left and its pay is settled. "
@@ -145,8 +145,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
             "A failed audit freezes the pay that it stands for. You lose your held pay and half of the job's stake, "
             f"and are banned, if {deployment.countersignatures + 1} verifiers sign that a step of yours is false. "
             f"There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
-            "Work that the job's verifier does not record is not paid: up to 45 minutes in a usual job, and 4.5 hours "
-            "in one with the longest rounds."
+            "Work that the job's verifier does not record is not paid: up to about nine rounds, or 45 minutes if "
+            "that is longer."
         ),
         "Hardware": (
             "Audits compare every bit, so a card or a CPU that flips bits is slashed like a cheat. "

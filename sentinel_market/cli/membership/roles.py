@@ -32,7 +32,7 @@ class RoleOptions:
     Attributes:
         min_pay: The least pay for an hour. With None it is the usual price for the machine's speed.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        max_disk_gb: The disk space for base models, and for a swarm's files.
+        max_disk_gb: The disk space for base models, and for a job's files.
         num_devices, tensor_parallel: See `engine.compute.device.Devices`.
         display_name: The name on the network's page, or "".
         hours: The windows in which a worker takes jobs, for `WorkingHours.parse`. Empty means always.

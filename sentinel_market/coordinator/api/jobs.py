@@ -162,20 +162,6 @@ async def post_message(*, access: _MemberOrJudge, coordinator: CoordinatorDep, b
         await coordinator.feeds.post_message(access, await body.parse(Envelope, max_bytes))
 
 
-@router.get("/jobs/{job}/feed/{digest}", responses=_PARTY_ERRORS)
-async def get_message(
-    *,
-    access: _Member,
-    coordinator: CoordinatorDep,
-    digest: Annotated[Digest, Path(description="The digest that the message's author has signed.")],
-) -> Envelope:
-    """Return one message of the feed."""
-    envelope = await asyncio.to_thread(coordinator.database.messages.get, access.job.id, digest)
-    if envelope is None:
-        raise HTTPException(404, f"the job has no message {digest}")
-    return envelope
-
-
 @router.head("/jobs/{job}/blobs/{digest}", response_class=Response, responses=_PARTY_ERRORS)
 async def get_blob_size(*, access: _SizeReader, coordinator: CoordinatorDep, digest: _BlobDigest) -> Response:
     """Return the size of a blob in Content-Length."""

@@ -1,8 +1,7 @@
 """SQL queries on each job's feed, whose positions count from 1.
 
-An activation, its gradient, and the update of a swarm's worker *expire* when a record has ended their round.
-`services/retention.py` then calls `release_expired`, and deletes the blob. Other updates and checkpoints are released
-when the coordinator has a later checkpoint.
+A worker's update *expires* when a record has ended its round. `services/retention.py` then calls `release_expired`, and
+deletes the blob. A checkpoint is released when the coordinator has a later checkpoint.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimit
 from sentinel_market.network.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, FeedResponse
 from sentinel_market.protocol.costs.storage import Usage
 from sentinel_market.protocol.messages import (
-    Envelope,
     GenerationMessage,
     Message,
     ReportMessage,
@@ -35,7 +33,7 @@ from sentinel_market.protocol.messages import (
 _JSON_OVERHEAD_BYTES: Final = 256
 """An upper bound on the JSON around the messages' texts. It is counted once per page, and once per message."""
 
-# These statements run in every training step. They are built once, because building costs more than running them.
+# These statements run for every message. They are built once, because building costs more than running them.
 _IS_IN_JOB: Final = MESSAGES.c.job == bindparam("job")
 _SELECT_FEED_END: Final = select(func.max(MESSAGES.c.position)).where(_IS_IN_JOB)
 _SELECT_FEED_ID_AND_END: Final = select(JOBS.c.feed_id, _SELECT_FEED_END.scalar_subquery()).where(
@@ -60,11 +58,6 @@ _ADD_COMPUTE_TIME: Final = sql(  # SQLite and PostgreSQL share this syntax, but 
     "ON CONFLICT (job, lease) DO UPDATE SET total_ms = compute_times.total_ms + excluded.total_ms"
 )
 _NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
-_SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
-    # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
-    _NAMES_BLOB,
-    MESSAGES.c.kind + "" == "tensor",
-)
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
 
@@ -74,13 +67,6 @@ class MessageRepository(Repository):
     def exists(self, signed: Signed[Message]) -> bool:
         """Return whether this signer's message is in its job's feed."""
         return bool(self._engine.fetch(_SELECT_POSITION, _to_key(signed)))
-
-    def get(self, job_id: str, digest: str) -> Envelope | None:
-        """Return the message with this digest, or None."""
-        query = select(MESSAGES).filter_by(job=job_id, digest=digest).limit(1)
-        with self._engine.begin() as connection:
-            row = connection.execute(query).first()
-        return None if row is None else Envelope(text=row.text, signature=row.signature)
 
     def append(
         self, signed: Signed[Message], author: Party, limits: StorageLimits, *, topic: str, expires: bool = False
@@ -143,18 +129,10 @@ class MessageRepository(Repository):
         )
         return set(self._engine.fetch_column(query))
 
-    def list_updates(self, job_id: str, digests: Collection[str]) -> list[UpdateMessage]:
-        """Return the updates among the messages with these digests, unless their blobs have been released."""
-        query = select(MESSAGES.c.kind, MESSAGES.c.blob, MESSAGES.c.text).where(
-            MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
-        )
-        rows = self._engine.fetch(query)
-        texts = [text for kind, blob, text in rows if kind == "update" and blob]
-        return [UpdateMessage.model_validate_json(text, extra="ignore") for text in texts]
-
-    def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
-        """Return the topics of the tensor messages that name a blob."""
-        return self._engine.fetch_column(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest})
+    def list_update_blobs(self, job_id: str, digests: Collection[str]) -> list[str]:
+        """Return the blobs of the updates among the messages with these digests. Released blobs are left out."""
+        query = select(MESSAGES.c.kind, MESSAGES.c.blob).where(MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests))
+        return [blob for kind, blob in self._engine.fetch(query) if kind == "update" and blob]
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
         """For each of these blobs that a message still names, return the author of the first such message."""
@@ -165,7 +143,7 @@ class MessageRepository(Repository):
             for digest in digests:
                 row = connection.execute(first, {"job": job_id, "blob": digest}).first()
                 if row is not None:
-                    role = Role.WORKER if row.kind in ("update", "tensor") else Role.VERIFIER
+                    role = Role.WORKER if row.kind == "update" else Role.VERIFIER
                     holders[digest] = Party(role, row.party)
             return holders
 
@@ -182,10 +160,6 @@ class MessageRepository(Repository):
         recorded = [(MESSAGES.c.replica == index) & (MESSAGES.c.cursor < end) for index, end in enumerate(cursors)]
         conditions: list[ColumnElement[bool]] = [*recorded, MESSAGES.c.topic.in_(topics)]
         return self._release(job_id, [_HAS_EXPIRING_BLOB & has_ended for has_ended in conditions])
-
-    def release_updates(self, job_id: str, steps: int) -> list[str]:
-        """Like `release_expired`, for a single replica's updates before this step."""
-        return self._release(job_id, [(MESSAGES.c.kind == "update") & (MESSAGES.c.cursor < steps)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
         """Like `release_expired`, for the checkpoint manifests before this step, except those in `kept`."""

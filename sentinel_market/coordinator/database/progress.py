@@ -34,7 +34,6 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.errors import MalformedError
 
 MAX_CURVE_UPDATES: Final = 4096
-_MAX_ROWS_PER_POINT: Final = 64
 _MAX_ROUND_MESSAGES: Final = 200
 _MAX_ROUND_BYTES: Final = 2 << 20
 
@@ -42,25 +41,8 @@ _MAX_ROUND_BYTES: Final = 2 << 20
 class ProgressRepository(Repository):
     """Reads the losses, rounds and findings of jobs from their feeds. Each method is one transaction."""
 
-    def list_training_curve(self, job_id: str, max_points: int) -> list[tuple[int, float]]:
-        """Return a single replica's training loss, downsampled to evenly spaced points.
-
-        A point is a step's number and its loss in millionths. If a step was done twice, the later loss counts.
-        """
-        has_loss = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.loss.is_not(None))
-        with self._engine.begin() as connection:
-            newest_cursor = connection.scalar(select(func.max(MESSAGES.c.cursor)).where(*has_loss)) or 0
-            sampled_cursors = [*range(0, newest_cursor, newest_cursor // max_points + 1), newest_cursor]
-            query = (
-                select(MESSAGES.c.cursor, MESSAGES.c.loss)
-                .where(*has_loss, MESSAGES.c.cursor.in_(sampled_cursors))
-                .order_by(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.position)
-                .limit(_MAX_ROWS_PER_POINT * max_points)
-            )
-            return list({cursor + 1: value for cursor, value in connection.execute(query)}.items())
-
-    def list_merged_curve(self, job_id: str, rounds: Sequence[Round]) -> list[tuple[int, float]]:
-        """Return a point per round of a swarm: the job's steps so far, and the mean loss of its updates."""
+    def list_training_curve(self, job_id: str, rounds: Sequence[Round]) -> list[tuple[int, float]]:
+        """Return a point per round: the job's steps so far, and the mean loss of the round's updates in millionths."""
         digests: list[str] = []
         for entry in rounds:
             digests += [work.newest_update for work in entry.work]
@@ -141,15 +123,6 @@ class ProgressRepository(Repository):
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
         texts = self._engine.fetch_column(query.order_by(MESSAGES.c.position + 0))
         return [ReportMessage.model_validate_json(text).report for text in texts]
-
-    def get_newest_cursors(self, job_id: str, *, since: int) -> dict[str, int]:
-        """Return the cursor of the newest update, by worker's key. Cursors before `since` are left out."""
-        query = (
-            select(MESSAGES.c.party, func.max(MESSAGES.c.cursor))
-            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.cursor >= since)
-            .group_by(MESSAGES.c.party)
-        )
-        return dict(self._engine.fetch(query))
 
     def get_slot_times(self, job: Job) -> dict[int, tuple[int, int]]:
         """Return the compute time and the waiting time of each slot's newest lease, in milliseconds.

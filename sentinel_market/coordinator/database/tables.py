@@ -37,13 +37,13 @@ MESSAGES: Final = Table(
     Column("topic", String),  # Readers select by it.
     Column("replica", BigInteger),
     Column("cursor", BigInteger),  # A worker's cursor, or the steps of a checkpoint.
-    Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
+    Column("loss", BigInteger),  # The training loss of an update, in millionths of a nat.
     Column("blob", String),  # The message keeps this blob from being deleted.
     Column("expires", Boolean, nullable=False),  # If true, the blob is freed once a record has ended its round.
     Column("signature", String, nullable=False),
     Column("text", Text, nullable=False),
     Index("messages_by_digest", "job", "digest", "signer", unique=True),
-    Index("messages_by_kind", "job", "kind", "cursor", "replica", "position", "loss"),
+    Index("messages_by_kind", "job", "kind", "cursor"),
     Index("messages_by_topic", "job", "topic", "position"),
     Index("messages_by_blob", "job", "blob"),
     Index("messages_that_expire", "expires", "job"),

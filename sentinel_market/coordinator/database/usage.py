@@ -27,7 +27,7 @@ from sentinel_market.protocol.costs.storage import Usage
 _SMALL_JOB_BYTES: Final = 64 * 10**6
 """A job this small is exempt from the shared quota of unaccepted jobs, so filling that quota cannot block it."""
 
-# These statements run in every training step. They are built once, because building costs more than running them.
+# These statements run for every upload. They are built once, because building costs more than running them.
 _SUBMITTER: Final = select(JOBS.c.submitter).filter_by(job=bindparam("job_id")).scalar_subquery()
 _LOCK_SUBMITTER: Final = select(SUBMITTER_USAGE.c.size).filter_by(submitter=_SUBMITTER).with_for_update()
 _CHARGE_SUBMITTER: Final = (

@@ -1,8 +1,8 @@
 """An allowlist for the JSON-RPC requests that `rpc_relay.py` passes on to the chain's node.
 
 Anybody may use the relay, so it passes only the kinds of request that our chain client makes. The method and the shape
-of its parameters must be in `_PARAMETER_SCHEMAS`. Calls and transactions must go to the network's contracts, or be
-plain transfers. Gas and log ranges are limited.
+of its parameters must be in `_PARAMETER_SCHEMAS`. Calls and transactions must go to the network's contracts or
+pools, or be plain transfers. Gas and log ranges are limited.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ INVALID_PARAMETERS: Final = -32602
 REVERTED: Final = 3
 """The JSON-RPC error code of a revert. A forbidden call gets it too, because clients do not retry a revert."""
 
+_OTHER_TARGET: Final = "the coordinator passes on only calls of the network's contracts, and plain transfers"
 _FAUCET_SELECTOR: Final = function_signature_to_4byte_selector("faucet(address,uint256)")
 _ADDRESS_LENGTH: Final = len("0x") + 40
 _SHORT_LIST: Final = Field(max_length=4, fail_fast=True)
@@ -69,6 +70,14 @@ class RefusedCallError(Exception):
     def __init__(self, code: int, message: str) -> None:
         self.code = code
         super().__init__(message)
+
+
+class UnknownTargetError(RefusedCallError):
+    """A call goes to an address that is none of the given contracts. The address may still be that of a pool."""
+
+    def __init__(self, target: str) -> None:
+        self.target = target
+        super().__init__(REVERTED, _OTHER_TARGET)
 
 
 class RpcRequest(BaseModel, frozen=True, strict=True):
@@ -136,10 +145,9 @@ def _require_allowed_transaction(raw: bytes, contracts: Mapping[str, str]) -> No
 
 def _require_allowed_call(target: str, data: bytes, contracts: Mapping[str, str]) -> None:
     contract = contracts.get(target.lower())
-    is_plain_transfer = not data and len(target) == _ADDRESS_LENGTH
-    if contract is None and not is_plain_transfer:
-        raise RefusedCallError(
-            REVERTED, "the coordinator passes on only calls of the network's contracts, and plain transfers"
-        )
+    if len(target) != _ADDRESS_LENGTH:
+        raise RefusedCallError(REVERTED, _OTHER_TARGET)
+    if contract is None and data:  # A plain transfer has no data.
+        raise UnknownTargetError(target.lower())
     if contract == "Token" and data.startswith(_FAUCET_SELECTOR):
         raise RefusedCallError(REVERTED, "test tokens come only from the coordinator; use `sentinel network faucet`")

@@ -13,13 +13,22 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
+from cachetools import LRUCache
 from fastapi import HTTPException
 from pydantic import BaseModel
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
-from sentinel_market.coordinator.gateway.rpc_filter import REVERTED, RefusedCallError, RpcRequest, filter_parameters
+from sentinel_market.coordinator.gateway.rpc_filter import (
+    REVERTED,
+    RefusedCallError,
+    RpcRequest,
+    UnknownTargetError,
+    filter_parameters,
+)
+from sentinel_market.network.chain.abis import encode_call, load_contract
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.network.manifest import Network
+from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.settings import host_of
 
@@ -28,6 +37,7 @@ _TOO_LARGE: Final = -32005
 _THREADS: Final = 8
 _THREADS_PER_ADDRESS: Final = 4
 _MAX_WAITING_CALLS: Final = 256
+_MAX_KNOWN_POOLS: Final = 1024
 _SHARED_METHODS: Final = frozenset(
     {"eth_chainId", "eth_gasPrice", "eth_maxPriorityFeePerGas", "eth_getBlockByNumber", "eth_call", "eth_getLogs"}
 )
@@ -51,6 +61,8 @@ class RpcRelay:
     def __init__(self, network: Network) -> None:
         self._provider = FallbackProvider(network.rpc, certificates=network.pinned_endpoints, pauses=())
         self._contracts = {address.lower(): name for name, address in network.contracts.items()}
+        self._factory = network.contracts["PoolFactory"]
+        self._known_pools: LRUCache[str, bool] = LRUCache(_MAX_KNOWN_POOLS)
         self._share_seconds = min(0.5, network.poll_seconds / 4)
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="rpc")
         self._shared_reads: dict[str, asyncio.Future[_Outcome]] = {}
@@ -69,7 +81,7 @@ class RpcRelay:
     async def forward(self, request: RpcRequest, client: ClientAddress) -> str:
         """Return the JSON-RPC answer. Raises ChainUnavailableError, or HTTPException if too many calls wait."""
         try:
-            params = filter_parameters(request, self._contracts)
+            params = await self._filter(request, client)
         except RefusedCallError as error:
             return _format_response(request.id, _format_error(error.code, str(error)))
         outcome = await self._share_or_call(request.method, params, client)
@@ -78,6 +90,29 @@ class RpcRelay:
         if outcome is None:
             raise ChainUnavailableError("no node answers")
         return _format_response(request.id, outcome)
+
+    async def _filter(self, request: RpcRequest, client: ClientAddress) -> list[Any]:
+        """Like `filter_parameters`, but also allow calls of the pools, which are not in the network file."""
+        try:
+            return filter_parameters(request, self._contracts)
+        except UnknownTargetError as error:
+            if not await self._is_pool(error.target, client):
+                raise
+            return filter_parameters(request, {error.target: "Pool"})
+
+    async def _is_pool(self, address: str, client: ClientAddress) -> bool:
+        """Ask the factory about an address, within the client's share of the threads. Raises as `forward` does."""
+        if address in self._known_pools:
+            return True
+        call = load_contract("PoolFactory", self._factory).functions.poolOfAccount(to_checksum_address(address))
+        params = [{"to": self._factory, "data": encode_call(call).to_0x_hex()}, "latest"]
+        outcome = await self._share_or_call("eth_call", params, client)
+        number = json.loads(f"{{{outcome or ''}}}").get("result")
+        if number is None:
+            raise ChainUnavailableError("no node answers")
+        if any(bytes.fromhex(number[2:])):
+            self._known_pools[address] = True
+        return address in self._known_pools
 
     async def _share_or_call(self, method: str, params: list[Any], client: ClientAddress) -> _Outcome:
         """Coalesce with an identical read, or else call the node. One address may use only some of the threads."""

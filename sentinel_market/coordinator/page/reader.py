@@ -116,10 +116,6 @@ class ViewReader:
         parties += [accusation.worker for accusation in accusations]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
-        cursors = {}
-        if spec is not None and not spec.is_swarm:
-            # A cursor counts the batches before a step, so the last recorded step has `recorded_steps - 1`.
-            cursors = self._database.progress.get_newest_cursors(job.id, since=job.recorded_steps - 1)
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
@@ -128,9 +124,8 @@ class ViewReader:
             left_out_steps=self._history.count_left_out_steps(job.id),
             best_steps=self._find_best_steps(job, verdict, validation),
             late_pay=self._explain_late_pay(job),
-            cursors=cursors,
             slot_times=self._database.progress.get_slot_times(job),
-            training_curve=self._read_training_curve(job, spec),
+            training_curve=self._read_training_curve(job),
             validation_curve=self._thin_validation_curve(validation),
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
@@ -207,12 +202,9 @@ class ViewReader:
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
 
-    def _read_training_curve(self, job: Job, spec: JobSpec | None) -> list[tuple[int, float]]:
-        if spec is not None and spec.is_swarm:
-            sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
-            curve = self._database.progress.list_merged_curve(job.id, sampled[::-1])
-        else:
-            curve = self._database.progress.list_training_curve(job.id, _MAX_POINTS)
+    def _read_training_curve(self, job: Job) -> list[tuple[int, float]]:
+        sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
+        curve = self._database.progress.list_training_curve(job.id, sampled[::-1])
         return [(steps, round(value) / PPM) for steps, value in curve]
 
     @staticmethod

@@ -121,6 +121,7 @@ class RunReader(ViewReader):
         start_fee = show_amount(terms.start_fee)
         return RunDetailView(
             summary=self._summarize_run(pool, rows),
+            address=pool.account,
             organizer=pool.organizer,
             missing=brief_amount(pool.missing, is_needed=True),
             min_pledge=brief_amount(pool.min_pledge, is_needed=True),
@@ -256,7 +257,7 @@ class RunReader(ViewReader):
         training = []
         validation = []
         for job in jobs:
-            training.append(self._read_training_curve(job, self._history.get_spec(job.id)))
+            training.append(self._read_training_curve(job))
             validation.append(self._thin_validation_curve(self._list_points(job)))
         return join_curves(rows, training, validation)
 

@@ -113,7 +113,7 @@ class AuditService:
         spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
         if spec is None or spec.version != PROTOCOL_VERSION:  # No verifier serves such a job.
             return
-        audits = self.jobs.setdefault(job.number, JobAudits(job.terms.verifier, AuditLedger(job.id, spec)))
+        audits = self.jobs.setdefault(job.number, JobAudits(job.terms.verifier, AuditLedger(spec)))
         audits.unruled_reports = len(self._history.list_unruled_reports(job.id))
 
         # A proof is sent before its settlement, so the positions are read first.

@@ -20,8 +20,7 @@ from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
 from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import MalformedError
 
-_MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
-_GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
+_UPDATE_TENSORS: Final = frozenset({"codes", "scales", "losses.steps"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
 _MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales", "merged.clears_momentum"})
 
@@ -31,16 +30,10 @@ def may_be_shard(prefix: bytes) -> bool:
     return prefix.startswith(SHARD_MAGIC)
 
 
-def is_microbatch(prefix: bytes) -> bool:
-    """Return whether a blob's header describes a microbatch's outputs."""
-    names = _read_tensor_names(prefix)
-    return bool(names) and names <= _MICROBATCH_TENSORS
-
-
 def is_update(prefix: bytes) -> bool:
     """Return whether a blob's header describes a worker's update."""
-    names = {name for name in _read_tensor_names(prefix) if not name.startswith("losses.")}
-    return bool(names) and names <= _GRADIENT_TENSORS
+    names = _read_tensor_names(prefix)
+    return bool(names) and names <= _UPDATE_TENSORS
 
 
 def is_part_of_checkpoint(prefix: bytes) -> bool:

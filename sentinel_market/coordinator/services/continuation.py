@@ -57,7 +57,7 @@ async def schedule_copy(coordinator: Coordinator, access: JobAccess, spec: JobSp
         earlier = replace(earlier, job=await coordinator.chain.get_job(earlier_id, FRESH) or earlier.job)
     inputs = await blobs.run_in_thread(list_initial_inputs, coordinator, earlier.job, spec)
     stages = inputs - {spec.data.digest, manifest}
-    # A swarm's workers have kept the state before the last merged update, so they need only that update.
+    # Workers have kept the state before the last merged update, so they need only that update.
     for digest in await blobs.run_in_thread(list_merged_updates, coordinator, earlier_id, manifest):
         if await blobs.get_size(earlier_id, digest) is not None:
             stages.add(digest)

@@ -3,9 +3,8 @@
 The job's verifier reads everything, and each party reads its own uploads. Besides that,
 
 - the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for.
-  A swarm's merged updates are among them as soon as a record names their manifest;
+  The merged updates are among them as soon as a record names their manifest;
 - a backer reads all that the submitter reads, which includes the tokenizer that the submitter has uploaded;
-- a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
 - admitted verifiers and the network's owner read the evidence of a report.
 
 All else is refused. The feed shows the digests of unpaid blobs, so knowing a digest must never be enough. A blob counts
@@ -33,9 +32,7 @@ from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess, JobState, PaidBlobs
 from sentinel_market.coordinator.storage.limits import Party, Role
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
-from sentinel_market.protocol.messages import topic_stage
 
 _PREFIX_BYTES: Final = 16
 """The number of a blob's leading bytes that `may_be_shard` is given."""
@@ -49,8 +46,6 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     if role is Role.VERIFIER:
         return
     with coordinator.jobs.count_request(access):
-        if role is Role.WORKER and await _is_stage_input(coordinator, access, digest):
-            return
         if role in (Role.WORKER, Role.SUBMITTER, Role.BACKER) and await _is_released(coordinator, access, digest):
             return
         if await _is_evidence(coordinator, access.job.id, digest):
@@ -66,17 +61,6 @@ async def require_paid_or_input(coordinator: Coordinator, access: JobAccess, dig
     await require_readable(coordinator, access, digest)
     if digest not in access.state.paid.digests and not await _is_newly_paid(coordinator, access, digest):
         raise HTTPException(403, f"no record of job {access.job.number} has paid for the blob {digest[:16]}")
-
-
-async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
-    """Return whether a neighbour has sent this blob to one of the worker's pipeline stages."""
-    job = access.job
-    if job.terms.stages == 1:
-        return False
-    leases = await coordinator.authorizer.list_workers(job)
-    stages = {lease.id.slot % job.terms.stages for lease in leases if lease.key == access.party.address}
-    topics = await asyncio.to_thread(coordinator.database.messages.list_tensor_topics, job.id, digest)
-    return any(topic_stage(topic) in stages for topic in topics)
 
 
 async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
@@ -99,7 +83,7 @@ async def _is_newly_paid(coordinator: Coordinator, access: JobAccess, digest: st
     """Refresh the cache of the job's inputs and paid blobs, and return whether it has this blob."""
     job = access.job
     paid = access.state.paid
-    # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
+    # The workers of a running job need only the newest record, and must not wait while a long history is read.
     # The cached job usually has that record already, and fresh reads are rate-limited.
     for max_age in (None, FRESH):
         job = await coordinator.chain.get_job(job.id, max_age) or job
@@ -143,7 +127,8 @@ def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
         paid.missing.add(record.checkpoint)
         if not record.total_steps:
             paid.untrained.add(record.checkpoint)
-        paid.digests.update(_list_paid_updates(coordinator, job, state.spec, record))
+        updates = [work.newest_update for work in record.work]
+        paid.digests.update(coordinator.database.messages.list_update_blobs(job.id, updates))
     paid.recent = recent
     paid.newest_record = job.newest_record
 
@@ -170,26 +155,6 @@ def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkp
             digests.difference_update(list_merged_updates(coordinator, job.id, checkpoint))
         if len(digests) > 1:  # An absent manifest expands only to itself.
             paid.digests |= digests
-
-
-def _list_paid_updates(coordinator: Coordinator, job: Job, spec: JobSpec | None, record: RoundRecord) -> list[str]:
-    """Return the blobs of the updates that a record pays. Updates that are not stored are skipped.
-
-    A single replica has one update per step, and `previous` links them. A swarm's record lists only one update of
-    each worker, so `previous` is not followed there.
-    """
-    blobs = []
-    digests = [work.newest_update for work in record.work]
-    num_updates = 1
-    if spec is not None and spec.round_kind.runs_ahead:
-        num_updates = min((work.steps for work in record.work), default=0)
-    for _ in range(num_updates):
-        updates = coordinator.database.messages.list_updates(job.id, digests)
-        if not updates:
-            break
-        blobs += [update.blob for update in updates]
-        digests = [update.previous for update in updates]
-    return blobs
 
 
 async def _is_evidence(coordinator: Coordinator, job_id: str, digest: str) -> bool:

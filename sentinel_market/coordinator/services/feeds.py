@@ -36,7 +36,6 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     RoundMessage,
     StopMessage,
-    TensorMessage,
     UpdateMessage,
     VerifierStopMessage,
     find_topic,
@@ -123,8 +122,7 @@ class FeedService:
             author = Party(Role.JUDGE, author.address)  # Use the separate quota, since the usual one may be full.
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
-        keeps_updates = spec is None or not spec.round_kind.merges_updates or spec.rounds.keep_history
-        expires = isinstance(message, TensorMessage) or (isinstance(message, UpdateMessage) and not keeps_updates)
+        expires = isinstance(message, UpdateMessage) and spec is not None and not spec.rounds.keep_history
         append = self._database.messages.append
         self.note_message(await asyncio.to_thread(append, signed, author, limits, topic=topic, expires=expires))
         if isinstance(message, LocalStepMessage | StopMessage | VerifierStopMessage):

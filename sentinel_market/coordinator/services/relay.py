@@ -1,4 +1,4 @@
-"""Pass tensors between the stages of a pipeline with local steps. `storage/relay.py` holds them in memory.
+"""Pass tensors between the stages of a pipeline. `storage/relay.py` holds them in memory.
 
 The plan of the newest record decides who may use a key. Only the sender's lease may put the key, and only the
 receiver's lease and the job's verifier may get it. A run's id fixes its record and its members. So only an unknown run
@@ -162,7 +162,7 @@ class RelayService:
     async def _plan_runs(self, access: JobAccess, job: Job) -> dict[str, ReplicaPlan]:
         """Return the plans of the current round by run. They are cached until the next record."""
         state = access.state
-        if job.has_ended or state.spec is None or not state.spec.training.has_local_steps:
+        if job.has_ended or state.spec is None:
             return {}
         if state.planned_record != job.newest_record:
             record = await self._chain.get_newest_record(job)

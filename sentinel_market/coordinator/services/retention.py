@@ -1,9 +1,8 @@
 """The retention policy: a background task that deletes expired data of jobs. `app.py` starts it.
 
-- Activations and their gradients are deleted when a confirmed *round record* (the transaction that ends a round)
-  covers their step. In a swarm, that record deletes all that the workers sent in its round, merged or not.
-- Every `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the updates and checkpoints before
-  it are deleted. The best checkpoint stays. So do a swarm's last merged updates with their manifests, as many as are
+- The workers' updates, merged or not, are deleted when a confirmed *round record* has ended their round.
+- Every `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the merged updates and checkpoints
+  before it are deleted. The best checkpoint stays. So do the last merged updates with their manifests, as many as are
   smaller than a checkpoint, so that a worker that has been away can catch up from the state that it has kept.
 - If the job pays for `keep_history`, neither rule deletes an update or a checkpoint.
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
@@ -12,7 +11,7 @@
 - The data and the starting checkpoint are deleted after 7 days. In a pool, they also outlast the time in which a
   successor can be posted.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
-  never arrived, the updates that lead to it are kept for those 30 days.
+  never arrived, the merged updates that lead to it are kept for those 30 days.
 - A checkpoint that `save_steps` keeps stays as long as the best one, and so does the tokenizer of a pool's job.
 - The files and the feeds of a pool's earlier jobs stay as long as those of its last job.
 - These periods count from the newest settlement if that is later than the job's end. Held pay has no
@@ -37,7 +36,6 @@ from typing import Final
 from sentinel_market.coordinator.database.parts import UploadId
 from sentinel_market.coordinator.services.blob_kinds import (
     expand_indexes,
-    is_microbatch,
     is_part_of_checkpoint,
     is_update,
     list_inputs,
@@ -64,10 +62,8 @@ _MAX_VALIDATION_LOSSES: Final = 10_000
 """The most validation losses that are read for a job, which bounds the cost of spam."""
 _SWEEP_SECONDS: Final = 3600
 """Ended jobs are checked this often. A blob younger than this stays, because a message that needs it may still come."""
-_MAX_HEADER_BYTES: Final = 1 << 19
-"""The bytes that are read to classify a blob. An update's header lists the losses of up to 4,096 microbatches."""
 _ENDED_ROUNDS: Final = 2
-"""The number of a swarm's past rounds that each record cleans up. A late update can arrive after its round's record."""
+"""The number of past rounds that each record cleans up. A late update can arrive after its round's record."""
 _ABANDONED_SECONDS: Final = 60
 """An upload that has been idle this long is deleted if its sender needs the space."""
 _SWEEP_RETRY_SECONDS: Final = 300
@@ -121,7 +117,7 @@ async def run_retention(coordinator: Coordinator) -> None:
 
 
 async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
-    """Delete the expiring blobs of ended rounds. Return the digest of the confirmed record."""
+    """Delete the workers' updates of ended rounds. Return the digest of the confirmed record."""
     job = await coordinator.chain.get_confirmed_job(job_id)
     record = None if job is None else await coordinator.chain.get_newest_record(job)
     if job is None or record is None:
@@ -129,23 +125,17 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
     state = coordinator.jobs.states.get(job_id)
     spec = state.spec if state else None
 
-    def can_expire(header: bytes) -> bool:
-        return is_microbatch(header) or (spec is not None and spec.round_kind.merges_updates and is_update(header))
-
     def delete() -> None:
-        topics = []
-        if spec is not None and not spec.round_kind.runs_ahead:
-            topics = _list_ended_topics(coordinator, job, spec)
+        topics = [] if spec is None else _list_ended_topics(coordinator, job, spec)
         released = coordinator.database.messages.release_expired(job_id, record.cursors[: job.terms.replicas], topics)
-        blobs = _select_blobs(coordinator, job_id, released, can_expire)
-        _discard(coordinator, job_id, blobs)
+        _discard(coordinator, job_id, _select_blobs(coordinator, job_id, released, is_update))
 
     await coordinator.blobs.run_in_thread(delete)
     return job.newest_record
 
 
 def _list_ended_topics(coordinator: Coordinator, job: Job, spec: JobSpec) -> list[str]:
-    """Return the topics of a swarm's last rounds.
+    """Return the topics of a job's last rounds.
 
     An update that was not merged does not advance its replica's cursor, so only its topic shows that it has expired.
     """
@@ -162,7 +152,7 @@ def _list_ended_topics(coordinator: Coordinator, job: Job, spec: JobSpec) -> lis
 
 
 async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Pruning) -> None:
-    """Prune the updates and checkpoints that a newer, fully uploaded checkpoint supersedes, once per interval."""
+    """Prune the merged updates and checkpoints that a fully uploaded checkpoint supersedes, once per interval."""
     job = coordinator.chain.peek_job(job_id)
     state = coordinator.jobs.states.get(job_id)
     if job is None or state is None or state.spec is None or state.spec.rounds.keep_history:
@@ -174,8 +164,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
     if confirmed is None or confirmed.newest_record == pruning.seen:
         return
 
-    spec = state.spec
-    num_recent = count_catch_up_updates(spec) if spec.round_kind.merges_updates else 0
+    num_recent = count_catch_up_updates(state.spec)
 
     def prune() -> None:
         for age, record in enumerate(coordinator.chain.client.market.iter_records(confirmed, after=pruning.base)):
@@ -184,7 +173,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
                 earlier = islice(coordinator.chain.client.market.iter_records(confirmed), age, None)
                 merges = (other.checkpoint for other in earlier if other.work)
-                _delete_before(coordinator, confirmed, spec, record, recent=set(islice(merges, num_recent)))
+                _delete_before(coordinator, confirmed, record, recent=set(islice(merges, num_recent)))
                 pruning.base = record.digest()
                 pruning.steps = record.total_steps
                 pruning.rounds = confirmed.rounds - age
@@ -196,7 +185,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
 
 def _find_due_steps(spec: JobSpec, job: Job, pruning: _Pruning) -> int:
     """Return the earliest step at which the verifier uploads its next checkpoint."""
-    if spec.round_kind.checkpoints_by_rounds and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
+    if job.rounds - pruning.rounds >= spec.checkpoint_rounds:
         return pruning.steps + 1
     interval = spec.rounds.checkpoint_steps
     return (pruning.steps // interval + 1) * interval
@@ -212,17 +201,13 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
     return all(store.get_size(job_id, digest) is not None for digest in manifest.stages)
 
 
-def _delete_before(coordinator: Coordinator, job: Job, spec: JobSpec, record: RoundRecord, *, recent: set[str]) -> None:
-    """Delete the updates and the checkpoints that precede a record. Keep the best, the saved and the starting one.
+def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord, *, recent: set[str]) -> None:
+    """Delete the merged updates and checkpoints before a record. Keep the best, the saved and the starting one.
 
     Args:
         recent: The checkpoints that lose only their states, and keep their manifests and their merged updates.
     """
     messages = coordinator.database.messages
-    if not spec.round_kind.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
-        updates = messages.release_updates(job.id, record.total_steps)
-        _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
-
     needed = {record.checkpoint, *_list_kept_checkpoints(coordinator, job)}
     released = messages.release_checkpoints(job.id, record.total_steps, kept=needed | recent)
     obsolete = expand_indexes(coordinator, job.id, {*released, *recent})
@@ -257,7 +242,7 @@ def _select_blobs(
     training data, checkpoint files and evidence tensors, which no message names directly.
     """
     store = coordinator.blobs.store
-    return [digest for digest in digests if is_of_kind(store.read_prefix(job_id, digest, _MAX_HEADER_BYTES))]
+    return [digest for digest in digests if is_of_kind(store.read_prefix(job_id, digest, MAX_INDEX_BYTES))]
 
 
 async def _sweep_unaccepted_jobs(coordinator: Coordinator) -> None:
@@ -327,17 +312,13 @@ def _list_results(coordinator: Coordinator, job: Job, last_checkpoint: str, *, d
     kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifier, so its result has to be rebuilt.
-        kept.update(_select_blobs(coordinator, job.id, digests, _is_needed_for_rebuild))
+        kept.update(_select_blobs(coordinator, job.id, digests, is_part_of_checkpoint))
     spec = coordinator.jobs.states[job.id].spec
     if spec and spec.tokenizer:
         kept.add(spec.tokenizer.digest)
     if spec and spec.start.checkpoint and not job.recorded_steps:  # The start is then the last checkpoint.
         kept |= expand_indexes(coordinator, job.id, [spec.start.checkpoint])
     return kept
-
-
-def _is_needed_for_rebuild(prefix: bytes) -> bool:
-    return is_update(prefix) or is_part_of_checkpoint(prefix)
 
 
 def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:

@@ -3,7 +3,7 @@
 import { formatCount, plural } from "./format.js";
 import { accountLink, badge, card, notice, table } from "./components.js";
 
-const HINT = "An audit's proof is signed with a key that only the replay of the step yields.";
+const HINT = "An audit's proof is signed with a key that only the replay of the update yields.";
 
 const countColumn = (title, field) => ({ title, isNumber: true, cell: (row) => formatCount(row[field]) });
 const overdueCell = ({ overdue }) => (overdue ? badge(formatCount(overdue), "bad") : "0");

@@ -23,7 +23,7 @@ export async function runWalletAction({ action, wallet }, { run, session, redraw
   };
   const actions = {
     async connect() {
-      session.backer = await connect(wallets[wallet], run.chain, run.summary.number);
+      session.backer = await connect(wallets[wallet], run.chain, run.address);
     },
     disconnect() {
       session.backer = null;
@@ -65,7 +65,7 @@ export function backingCard(run, commands, session) {
     { hint: REFUND_HELP[summary.state] },
     takesPledges(run) && warnings,
     descriptionList([
-      ["Contract", element("code", {}, chain.pools)],
+      ["Contract", element("code", {}, run.address)],
       [`Token (${chain.symbol})`, element("code", {}, chain.token)],
       ["Chain ID", chain.id],
     ]),

@@ -1,7 +1,7 @@
 // The components that all views share. Each function returns DOM elements.
 
 import { element } from "./dom.js";
-import { capitalize, formatCount, formatDuration } from "./format.js";
+import { capitalize, formatCount } from "./format.js";
 
 const TONES = {
   good: ["training", "running", "finished", "available", "online"],
@@ -149,15 +149,3 @@ export const copyable = (text, name) =>
 /** Return an item of a list of `commands`. */
 export const commandItem = (title, command, help) =>
   element("li", { "data-key": title }, element("h3", {}, title), copyable(command, title), help && note(help));
-
-/** Return a slot's computing and waiting time, or nothing before its worker's first update. */
-export function slotTime(times) {
-  if (!times) return null;
-  const [computing, waiting] = times.map((milliseconds) => formatDuration(milliseconds / 1000));
-  return element(
-    "div",
-    { class: "slot-time", title: "Since the claim. The worker reports its computing time, and nobody checks it." },
-    element("div", {}, `${computing} computing`),
-    element("div", {}, `${waiting} waiting`),
-  );
-}

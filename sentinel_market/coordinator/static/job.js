@@ -11,7 +11,6 @@ import {
   formatDuration,
   formatFigure,
   formatTime,
-  plural,
 } from "./format.js";
 import {
   accountLink,
@@ -32,13 +31,12 @@ import {
   progressBar,
   runLink,
   select,
-  slotTime,
   table,
   useNames,
 } from "./components.js";
 import { emaChart, curveName } from "./ema.js";
 import { payCard, payNotices } from "./pay.js";
-import { swarmCard } from "./swarm.js";
+import { workersCard } from "./workers.js";
 
 const SHOWN_EVENTS = 8;
 
@@ -56,14 +54,12 @@ export function renderJob([job], choices) {
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
-  const stepsTitle = job.is_swarm ? "Recorded steps" : "Paid steps";
   const main = [
     curveCard(job),
-    job.is_swarm && payCard("Workers' pay", job.pay),
+    payCard("Workers' pay", job.pay),
     distanceCard(job, choices),
-    job.is_swarm ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
+    job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)),
     tallyCard(job),
-    !job.is_swarm && workersCard(job),
     eventsCard(job, choices),
   ];
   const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
@@ -75,13 +71,13 @@ export function renderJob([job], choices) {
       payNotices(job),
       overdueNotice(job),
       keyFigures(
-        [stepsTitle, formatSteps(summary), [progressBar(summary), describeReplays(job)]],
+        ["Recorded steps", formatSteps(summary), [progressBar(summary), describeReplays(job)]],
         curveFigure(job),
         throughputFigure(job),
         timeFigure(job),
         [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
       ),
-      job.is_swarm && swarmCard(job),
+      workersCard(job),
       element(
         "div",
         { class: "columns" },
@@ -125,10 +121,8 @@ export function timeFigure(job) {
 /** Return the chart of a job. A run marks the `restarts`, the points from which a successor has continued. */
 export function curveCard(job, restarts = []) {
   if (!job.training_curve.length && !job.validation_curve.length)
-    return card("Loss", {}, emptyState("The loss curve appears with the first step."));
-  const source = job.is_swarm
-    ? "The training loss is the mean of the updates that a round has merged."
-    : "Workers report the training loss before any audit.";
+    return card("Loss", {}, emptyState("The loss curve appears with the first round."));
+  const source = "The training loss is the mean of the updates that a round has recorded.";
   return card(
     "Loss",
     { hint: `${source} The verifier measures the validation loss on ${job.validation_coverage}.` },
@@ -150,40 +144,13 @@ function distanceCard(job, choices) {
     job.distances[names.indexOf(choices.tensor)] ??
     job.distances.find((row) => row.rejected.length) ??
     job.distances[0];
-  const hint = [
-    "Steps outside the thresholds are audited. The verifier has none while it warms up.",
-    job.is_swarm &&
-      "Each point is the most unusual merged replica of its round. With local steps, a flag can lapse without an audit.",
-  ];
+  const hint =
+    "Each point is the most unusual merged replica of its round. A value outside the thresholds is flagged, and a " +
+    "flag on an update can lapse without an audit. The verifier has no thresholds while it warms up.";
   return card(
     "EMA distance",
-    { hint: hint.filter(Boolean).join(" "), action: names.length > 1 && select("tensor", names, curveName(ema)) },
+    { hint, action: names.length > 1 && select("tensor", names, curveName(ema)) },
     emaChart(ema, rejected),
-  );
-}
-
-function auditsCard({ audits, findings, summary }) {
-  const cell = ([step, isAudited]) =>
-    element("span", { class: isAudited && "audited", title: `Step ${formatCount(step)}` });
-  const numAudited = audits.filter(([, isAudited]) => isAudited).length;
-  const scope = `${audits.length < summary.recorded_steps ? "the last " : ""}${plural(audits.length, "paid step")}`;
-  const hint = `${numAudited} of ${scope} have a proof of a bit-for-bit replay in every stage.`;
-  const strip = [
-    element("div", { class: "audits", role: "img", "aria-label": hint }, audits.map(cell)),
-    element(
-      "div",
-      { class: "legend start" },
-      element("span", { class: "key square good" }, "Replayed in every stage"),
-      element("span", { class: "key square plain" }, "Other paid steps"),
-    ),
-  ];
-  return card(
-    "Audits",
-    { hint: audits.length > 0 && hint },
-    audits.length
-      ? element("div", {}, strip)
-      : emptyState("Audits are shown from the first paid round until a week after the job's end."),
-    findings.length > 0 && findingsTable(findings),
   );
 }
 
@@ -204,20 +171,6 @@ function findingsTable(findings) {
       { title: "Details", cell: link },
     ],
   });
-}
-
-export function workersCard({ grid: [slots], slot_times: times }) {
-  const slotCell = (slot, stage) =>
-    element(
-      "div",
-      { class: `slot ${slot.state}` },
-      element("div", { class: "slot-head" }, `Stage ${stage}`, badge(slot.state)),
-      slot.worker ? accountLink(slot.worker) : element("span", {}, "No worker"),
-      slot.step !== null && note(`Step ${formatCount(slot.step)}`),
-      slot.worker && slotTime(times[slot.slot]),
-    );
-  const hint = slots.length > 1 && plural(slots.length, "pipeline stage");
-  return card("Workers", { hint }, element("div", { class: "slots" }, slots.map(slotCell)));
 }
 
 function eventsCard({ events }, choices) {

@@ -6,7 +6,7 @@ import { card, notice, strong, table, twoLines } from "./components.js";
 const STATES = {
   held: "It awaits the audit of its pay period.",
   released: "It belongs to the worker.",
-  frozen: "Its pay period failed, or had damaged weights.",
+  frozen: "Its pay period failed.",
   burnt: "Its update was missing, or another stage of its pipeline was false.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };

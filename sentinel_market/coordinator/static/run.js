@@ -22,10 +22,10 @@ import {
   twoLines,
   useNames,
 } from "./components.js";
-import { curveCard, curveFigure, termsCard, timeFigure, workersCard } from "./job.js";
+import { curveCard, curveFigure, termsCard, timeFigure } from "./job.js";
 import { payCard, payNotices } from "./pay.js";
 import { fundingBar, hasAllSteps, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
-import { swarmCard } from "./swarm.js";
+import { workersCard } from "./workers.js";
 
 export function renderRun([run, commands], _choices, session) {
   const { summary, job } = run;
@@ -47,7 +47,7 @@ export function renderRun([run, commands], _choices, session) {
     hasStarted && [curveCard(whole, run.curves.restarts), generationCard(run)],
     modelCard(run, commands),
     backingCard(run, commands, session),
-    hasStarted && [jobsCard(run), job.is_swarm && payCard("Workers' pay", run.pay), paidWorkersCard(run)],
+    hasStarted && [jobsCard(run), payCard("Workers' pay", run.pay), paidWorkersCard(run)],
     !summary.problem && pricesCard(run),
   ];
   const details = [plan && recipeCard(plan), termsCard(run)];
@@ -75,7 +75,7 @@ export function renderRun([run, commands], _choices, session) {
         element("div", { class: "stack" }, side),
       ),
       !hasStarted && element("div", { class: "halves" }, details),
-      state === "running" && (job.is_swarm ? swarmCard(job) : workersCard(job)),
+      state === "running" && workersCard(job),
     ],
   };
 }

@@ -7,15 +7,15 @@ const TOKEN_ABI = [
   "function allowance(address, address) view returns (uint256)",
   "function approve(address, uint256)",
 ];
-const POOL_STRUCT = `(address, uint40, uint48, address, uint40, uint32, uint128 target, uint128, uint128 pledged,
+const POOL_STRUCT = `(uint40, uint48, address, uint40, uint32, uint128 target, uint128, uint128 pledged,
   uint128, uint128, uint40, bool, bytes32[])`;
-const POOLS_ABI = [
-  `function getPool(uint64) view returns (${POOL_STRUCT})`, // Its other results are not needed.
-  "function getPledge(uint64, address) view returns (address backer, bool settled, uint128 amount, uint128 refunded)",
-  "function pledge(uint64, uint128) returns (uint128)",
-  "function refund(uint64) returns (uint256)",
-  "event Pledged(uint64 indexed number, address indexed backer, uint128 amount)",
-  "event PledgeRefunded(uint64 indexed number, address indexed backer, uint256 amount)",
+const POOL_ABI = [
+  `function getPool() view returns (${POOL_STRUCT})`, // Its other results are not needed.
+  "function getPledge(address) view returns (address backer, bool settled, uint128 amount, uint128 refunded)",
+  "function pledge(uint128) returns (uint128)",
+  "function refund() returns (uint256)",
+  "event Pledged(address indexed backer, uint128 amount)",
+  "event PledgeRefunded(address indexed backer, uint256 amount)",
   "error PoolIsFull()",
   "error PoolIsClosed(uint40)",
   "error PledgeTooSmall(uint128)",
@@ -52,7 +52,7 @@ export function discoverWallets(onChange) {
   dispatchEvent(new Event("eip6963:requestProvider"));
 }
 
-/** Ask a wallet for its account, and to switch to the network's chain. Return the `Backer` of a pool. */
+/** Ask a wallet for its account, and to switch to the network's chain. Return a `Backer` for a pool's address. */
 export async function connect({ provider }, chain, pool) {
   ethers ??= await import("./vendor/ethers.min.js");
   const [account] = await provider.request({ method: "eth_requestAccounts" });
@@ -85,9 +85,8 @@ async function switchChain(provider, chain) {
 class Backer {
   #provider;
   #chain;
-  #pool;
   #token;
-  #pools;
+  #pool;
 
   constructor(provider, { account, chain, pool }) {
     // Without its cache, a read after a transaction sees that transaction.
@@ -96,9 +95,8 @@ class Backer {
     this.account = account;
     this.#provider = provider;
     this.#chain = chain;
-    this.#pool = pool;
     this.#token = new ethers.Contract(chain.token, TOKEN_ABI, signer);
-    this.#pools = new ethers.Contract(chain.pools, POOLS_ABI, signer);
+    this.#pool = new ethers.Contract(pool, POOL_ABI, signer);
   }
 
   /** Return an amount with all its digits, as the wallet is asked to sign it. */
@@ -110,7 +108,7 @@ class Backer {
   async readFunds() {
     await this.#requireSameWallet();
     this.balance = await this.#token.balanceOf(this.account);
-    this.pledged = await this.#pools.getPledge(this.#pool, this.account);
+    this.pledged = await this.#pool.getPledge(this.account);
   }
 
   async useFaucet() {
@@ -127,32 +125,32 @@ class Backer {
   async pledge(text, report) {
     const wanted = this.#parseAmount(text);
     await this.readFunds();
-    const { target, pledged } = await this.#pools.getPool(this.#pool); // The page's own figure can be seconds old.
+    const { target, pledged } = await this.#pool.getPool(); // The page's own figure can be seconds old.
     const missing = target - pledged;
     const amount = wanted < missing ? wanted : missing;
     // Ask for no approval that the pool would not use. Without an approval, the token's own refusal is expected.
-    await this.#pools.pledge.staticCall(this.#pool, amount).catch((error) => {
+    await this.#pool.pledge.staticCall(amount).catch((error) => {
       if (error.code !== "CALL_EXCEPTION" || explainRevert(error)) throw error;
     });
     const shown = this.format(amount);
     if (this.balance < amount) {
       throw new WalletError(`You have ${this.format(this.balance)} and not ${shown}, so add tokens or pledge less.`);
     }
-    if ((await this.#token.allowance(this.account, this.#chain.pools)) !== amount) {
+    if ((await this.#token.allowance(this.account, this.#pool.target)) !== amount) {
       report(`Step 1 of 2: approve exactly ${shown} in your wallet.`);
-      await this.#send(this.#token.approve, [this.#chain.pools, amount], report);
+      await this.#send(this.#token.approve, [this.#pool.target, amount], report);
     }
     report(`Step 2 of 2: confirm the pledge of ${shown} in your wallet.`);
-    const receipt = await this.#send(this.#pools.pledge, [this.#pool, amount], report);
+    const receipt = await this.#send(this.#pool.pledge, [amount], report);
     return `You have pledged ${this.#formatEvent(receipt, "Pledged")}.`;
   }
 
   async refund(report) {
     await this.#requireSameWallet();
-    const amount = await this.#pools.refund.staticCall(this.#pool);
+    const amount = await this.#pool.refund.staticCall();
     if (amount === 0n) return "Nothing is left of your share, so a refund would only cost gas.";
     report(`Confirm the refund of ${this.format(amount)} in your wallet.`);
-    const receipt = await this.#send(this.#pools.refund, [this.#pool], report);
+    const receipt = await this.#send(this.#pool.refund, [], report);
     return `${this.#formatEvent(receipt, "PledgeRefunded")} has returned to your wallet.`;
   }
 
@@ -196,8 +194,8 @@ class Backer {
   }
 
   #formatEvent(receipt, name) {
-    const logs = receipt.logs.filter((log) => log.address === this.#chain.pools);
-    const events = logs.map((log) => this.#pools.interface.parseLog(log));
+    const logs = receipt.logs.filter((log) => log.address === this.#pool.target);
+    const events = logs.map((log) => this.#pool.interface.parseLog(log));
     return this.format(events.find((event) => event?.name === name).args.amount);
   }
 }
@@ -207,7 +205,7 @@ const shorten = (text) => toPlainText(String(text).slice(0, 200));
 function explainRevert(error) {
   if (error?.code !== "CALL_EXCEPTION" || !(error.data?.length >= 10)) return undefined;
   const selector = error.data.slice(0, 10);
-  return REVERTS[new ethers.Interface(POOLS_ABI).getError(selector)?.name];
+  return REVERTS[new ethers.Interface(POOL_ABI).getError(selector)?.name];
 }
 
 /** Return one sentence for whatever an action has thrown. */

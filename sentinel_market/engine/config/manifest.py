@@ -47,8 +47,8 @@ class CheckpointManifest(JsonModel):
 
     Attributes:
         stages: The digest of each stage's `steps.checkpoint.Checkpoint`.
-        updates: In a swarm, the digest of each stage's merged update. Applying these updates to the previous
-            checkpoint gives this checkpoint.
+        updates: The digest of each stage's merged update. Applying these updates to the previous checkpoint gives
+            this checkpoint.
         weights: The digest of the fp32 weights at the end of each stage's blob, so that they can be downloaded and
             verified without the optimizer state. Manifests before protocol 31 have none.
     """

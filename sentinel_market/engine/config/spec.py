@@ -26,6 +26,7 @@ MAX_LAYERS: Final = 1024
 MAX_BATCH_SIZE: Final = 4096
 MAX_STEPS: Final = 100_000_000
 """The contracts are deployed with the same limit."""
+MAX_LOCAL_STEPS: Final = 10_000
 MAX_SAVES: Final = 1000
 """The most checkpoints that `save_steps` may keep in a job on a network."""
 MAX_WEIGHT_FILES: Final = 256
@@ -76,7 +77,7 @@ LearningRate = Annotated[float, Field(ge=1e-9, le=10)]
 MinLearningRate = Annotated[float, Field(ge=0, le=10)]
 Stages = Annotated[int, Field(ge=1, le=128)]
 Replicas = Annotated[int, Field(ge=1, le=256)]
-NumLocalSteps = Annotated[int, Field(ge=1, le=10_000)]
+NumLocalSteps = Annotated[int, Field(ge=1, le=MAX_LOCAL_STEPS)]
 
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, serialize_by_alias=True)
@@ -268,8 +269,8 @@ class TrainingSection(Hyperparameters):
 
     Attributes:
         steps: The steps of all replicas together. A step is one batch of one replica.
-        local_steps: The most steps in one update of a replica. With 1 an update is a gradient, and otherwise a change
-            of the weights. See `engine.steps.merge`.
+        local_steps: The most steps of a replica in one round. See `engine.steps.round`. Only a local run may have 0: it
+            then has no rounds, and its optimizer keeps its state from step to step.
         optimizer: Only local steps can use Muon. See `engine.optim.inner_optimizer`.
         batch_size: Sequences in one step of one replica.
         microbatch_size: The most sequences in one forward pass.
@@ -282,7 +283,7 @@ class TrainingSection(Hyperparameters):
     """
 
     steps: Steps
-    local_steps: Annotated[NumLocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1
+    local_steps: Annotated[int, Field(ge=0, le=MAX_LOCAL_STEPS, exclude_if=operator.not_)] = 0
     optimizer: Annotated[Optimizer, Field(exclude_if=lambda name: name == "adamw")] = "adamw"
     batch_size: BatchSize = 8
     microbatch_size: BatchSize = 8
@@ -297,8 +298,13 @@ class TrainingSection(Hyperparameters):
 
     @property
     def has_local_steps(self) -> bool:
-        """Whether an update is the change of the weights over several steps. Otherwise it is one step's gradient."""
-        return self.local_steps > 1
+        """Whether the run trains in rounds, as every job does."""
+        return self.local_steps > 0
+
+    @property
+    def update_steps(self) -> int:
+        """The most steps of a replica between two changes of the checkpoint."""
+        return max(1, self.local_steps)
 
     @property
     def num_microbatches(self) -> int:
@@ -307,7 +313,7 @@ class TrainingSection(Hyperparameters):
 
     @property
     def merged_bits(self) -> GradientBits:
-        """The bit width of a swarm's merged update."""
+        """The bit width of a merged update."""
         return merged_bits(self.bits)
 
 
@@ -414,21 +420,11 @@ class TrainSpec:
     start: StartSection = field(default_factory=StartSection)
 
     @property
-    def is_swarm(self) -> bool:
-        """Whether each round merges one update of each replica. With local steps, even a single replica does that."""
-        return self.parallelism.replicas > 1 or self.training.has_local_steps
-
-    @property
     def num_merges(self) -> int:
-        """The rounds if all replicas deliver all their steps. A single replica without local steps has none."""
-        if not self.is_swarm:
+        """The rounds if all replicas deliver all their steps. One device without local steps merges nothing."""
+        if not self.training.has_local_steps and self.parallelism.replicas == 1:
             return 0
-        return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
-
-    @property
-    def num_replayed_stages(self) -> int:
-        """The stages that one replay computes. Local steps keep no tensor of a boundary, so they need all stages."""
-        return self.parallelism.stages if self.training.has_local_steps else 1
+        return math.ceil(self.training.steps / (self.training.update_steps * self.parallelism.replicas))
 
     @property
     def step_size(self) -> int:
@@ -534,11 +530,14 @@ class TrainSpec:
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         if training.optimizer == "muon" and not training.has_local_steps:
-            problems.append("optimizer is muon; that needs --local-steps 2 or more")
+            problems.append("optimizer is muon; that needs --local-steps")
         # Signs can make a gradient 16 times as long, so no validity rule could hold it to its clipping bound.
         if training.bits == 1 and not training.has_local_steps:
-            problems.append("bits is 1; that needs --local-steps 2 or more")
-        problems += self._local_steps_contradictions()
+            problems.append("bits is 1; that needs --local-steps")
+        most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
+        if training.local_steps > most:
+            way_out = f"that needs a smaller --batch-size, since this one allows {most}"
+            problems.append(f"local_steps is {training.local_steps}; {way_out}")
         if self.compute_class.needs_fp32 and training.precision == "bf16":
             problems.append(f"the compute class {self.compute_class} has no bf16; use --precision fp32")
         if self.compute_class.tensor_parallel > 1 and not self.model.is_lora:
@@ -546,18 +545,6 @@ class TrainSpec:
         if not (self.model.name + self.model.revision).isprintable():
             problems.append("the name of the model has characters that cannot be printed")
         return problems
-
-    def _local_steps_contradictions(self) -> list[str]:
-        training = self.training
-        local_steps = training.local_steps
-        if not training.has_local_steps:
-            return []
-        most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
-        needs = {
-            "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,
-            f"a smaller --batch-size, since this one allows {most}": local_steps <= most,
-        }
-        return [f"local_steps is {local_steps}; that needs {need}" for need, is_met in needs.items() if not is_met]
 
 
 @lru_cache(maxsize=64)

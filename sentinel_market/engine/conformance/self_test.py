@@ -5,8 +5,6 @@ keeps the first that gives the right bits. The result is stored until the device
 changes. Each process that computes then calls `enter_implementation`.
 
 Compiling takes minutes, so compiled kernels are tested only on request. Until then, everybody gets eager kernels.
-
-`check_optimizer` tests a GPU before a local run of any class moves its optimizer there.
 """
 
 from __future__ import annotations
@@ -172,13 +170,6 @@ def enter_implementation(device: str, implementation: Implementation) -> None:
         log.warning("The portable class is slower, because %s. Deleting %s may help.", failure, _kernels_folder())
         fusion.use_implementation(replace(implementation, compiled=False))
     release_free_memory()
-
-
-def check_optimizer(device: str) -> None:
-    """Raise RuntimeError unless the device clips, quantizes, merges and steps with the host's bits."""
-    for name, digest in compute_digests(["device/"], device):
-        if digest != load_vectors()["digests"][name]:
-            raise RuntimeError(f"the self-test gives wrong bits in {name}")
 
 
 def prepare_child(device: str) -> None:

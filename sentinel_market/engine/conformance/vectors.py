@@ -2,7 +2,7 @@
 
 `compute/vectors.json` holds the known digests in four groups. `operations` are single operators in the portable
 arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU.
-`device` repeats the host's clipping, quantization, AdamW and merge on the device, and has the same digests.
+`device` repeats the host's clipping, quantization, number formats and merge on the device, and has the same digests.
 All inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
 
@@ -37,13 +37,18 @@ from sentinel_market.engine.models.initialization import make_initial_weights, s
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.models.store import add_base_model
 from sentinel_market.engine.optim import state
-from sentinel_market.engine.optim.optimizer import adamw_step_
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.merge import Contribution, apply_merged, merge_updates
 from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.engine.steps.step import compute_gradient, forward_pipeline, with_output_gradients
+from sentinel_market.engine.steps.step import (
+    compute_gradient,
+    list_activations,
+    run_passes,
+    with_activations,
+    with_output_gradients,
+)
 from sentinel_market.engine.values.batches import Batch, Microbatch, count_targets
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
@@ -53,7 +58,7 @@ from sentinel_market.engine.values.tensors import digest_tensors
 # This shape is large enough for torch to use several threads, and its rows are no multiple of any SIMD width.
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
-_CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
+CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
 
 
 def normals(name: str, *shape: int) -> Tensor:
@@ -194,11 +199,14 @@ class StepCase:
         microbatches = tuple(map(Microbatch, tokens, targets))
         return Batch(microbatches, count_targets(targets))
 
-    def run(self, stages: Sequence[StageModel], config: TrainingConfig = _CONFIG) -> list[Tensor]:
+    def run(self, stages: Sequence[StageModel], config: TrainingConfig = CONFIG) -> list[Tensor]:
         """Return the outputs and the gradient of each stage, from the last to the first."""
         # The noise moves the adapters away from zero, where half of their gradients vanish.
         weights = [model.initial_weights(0) + normals("noise", model.size) * 0.03125 for model in stages]
-        batches = forward_pipeline(stages, weights, self.make_batch(), config=config)
+        batches = [self.make_batch()]
+        for model in stages[:-1]:
+            outputs = run_passes(model, weights[model.stage], batches[-1], config=config)
+            batches.append(with_activations(batches[0], list_activations(outputs)))
         results: list[Tensor] = []
         for model in reversed(stages):
             outputs, gradient = compute_gradient(model, weights[model.stage], batches.pop(), config=config)
@@ -211,7 +219,7 @@ class StepCase:
 
     def compute_digest(self, stages: Sequence[StageModel], precision: Precision) -> str:
         """Return the digest of the results of `run` in a precision."""
-        return _digest(self.run(stages, replace(_CONFIG, precision=precision)))
+        return digest_results(self.run(stages, replace(CONFIG, precision=precision)))
 
 
 def _step_results(settings: Mapping[str, Any], device: str) -> list[Tensor]:
@@ -219,20 +227,20 @@ def _step_results(settings: Mapping[str, Any], device: str) -> list[Tensor]:
     return case.run(case.build_stages(portable=True, device=device))
 
 
-def _gradient(name: str = "gradient") -> Tensor:
+def make_gradient(name: str = "gradient") -> Tensor:
     """Return a flat vector whose blocks have sizes from subnormal to about 1."""
     scales = torch.tensor([math.ldexp(1, -(block % 140)) for block in range(1031)])
     return (normals(name, len(scales), BLOCK_SIZE) * scales.unsqueeze(1)).flatten()
 
 
 def _clipping(device: str = "cpu") -> Iterator[Tensor]:
-    gradient = _gradient().to(device)
+    gradient = make_gradient().to(device)
     yield torch.tensor(gradient_norm(gradient), dtype=torch.float64)
     yield clip_gradient(gradient, 0.7)[0]
 
 
 def _quantization(bits: int, device: str = "cpu") -> Iterator[Tensor]:
-    quantized = quantize_gradient(_gradient().to(device), bits)
+    quantized = quantize_gradient(make_gradient().to(device), bits)
     yield from quantized.to_tensors().values()
     yield quantized.dequantize()
 
@@ -243,25 +251,14 @@ def _boundaries(bits: Literal[4, 8]) -> Iterator[Tensor]:
     activation = normals("activation", *shape) * normals("channels", 200).square() + normals("means", 200)
     activation[:, ::50] *= 512
     for direction in get_args(Direction):
-        codec = get_codec(replace(_CONFIG, activation_bits=bits), direction)
-        for tensor in (activation, _gradient()[: math.prod(shape)].view(shape)):
+        codec = get_codec(replace(CONFIG, activation_bits=bits), direction)
+        for tensor in (activation, make_gradient()[: math.prod(shape)].view(shape)):
             codes = codec.encode(tensor)
             yield from (codes, codec.decode(codes, shape))
 
 
-def _optimizer(device: str = "cpu") -> list[Tensor]:
-    gradient = _gradient().to(device)
-    weights = normals("weights", len(gradient)).to(device)
-    m, v = torch.zeros_like(gradient), torch.zeros_like(gradient)
-    mask = torch.ones_like(gradient)
-    for step in range(_CONFIG.steps):
-        lr = _CONFIG.learning_rate_at(step)
-        adamw_step_(weights, gradient.roll(step), m=m, v=v, step=step, lr=lr, config=_CONFIG, decay_mask=mask)
-    return [weights, m, v]
-
-
 def _local_state(device: str = "cpu") -> Iterator[Tensor]:
-    values = _gradient()[:-3].to(device)
+    values = make_gradient()[:-3].to(device)
     for encoded in (state.encode_weights(values), state.encode_weights(values, "seed"), state.encode_momentum(values)):
         yield state.decode_blocks(encoded, values.shape)
     yield state.decode_bf16(state.encode_bf16(values, "seed"), values.shape)
@@ -270,9 +267,9 @@ def _local_state(device: str = "cpu") -> Iterator[Tensor]:
 def _merge(device: str = "cpu") -> list[Tensor]:
     contributions = []
     for weight in (5, 7, 11):
-        update = quantize_gradient(_gradient(f"replica {weight}") * weight, 8)
+        update = quantize_gradient(make_gradient(f"replica {weight}") * weight, 8)
         contributions.append(Contribution(partial(update.to, device), weight, update.norm, limit=3.3))
-    return list(merge_updates(contributions, _CONFIG, update.size, device=device).to_tensors().values())
+    return list(merge_updates(contributions, CONFIG, update.size, device=device).to_tensors().values())
 
 
 def _small_llama(**settings: Any) -> ModelSection:
@@ -285,8 +282,8 @@ def _outer_steps() -> Iterator[Tensor]:
     """Take two outer steps of a model from scratch. Its norms get one code of noise, and its matrices get more."""
     section = _small_llama(num_hidden_layers=2)
     model = StageLayout(section, 0, 1, get_parameter_specs(section, 0, 1))
-    config = replace(_CONFIG, local_steps=2, replicas=2)
-    checkpoint = Checkpoint.initial(model, 1, local_steps=2)
+    config = replace(CONFIG, local_steps=2, replicas=2)
+    checkpoint = Checkpoint.initial(model, 1)
     for steps in (range(4), range(4, 9)):
         merged = quantize_gradient(checkpoint.weights * 0.125, 4)
         checkpoint = apply_merged(model, checkpoint, merged, config=config, steps=steps)
@@ -310,13 +307,12 @@ def _rotary_tables() -> Iterator[Tensor]:
 _OPTIMIZER: Final[Mapping[str, Callable[..., Iterable[Tensor]]]] = {
     "clipping": _clipping,
     **{f"quantization to {bits} bits": partial(_quantization, bits) for bits in (8, 4, 2, 1)},
-    "optimizer": _optimizer,
     "state of local steps": _local_state,
     "merge": _merge,
 }
 _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
     **_OPTIMIZER,
-    "transport in bf16": lambda: [_gradient().bfloat16().float()],
+    "transport in bf16": lambda: [make_gradient().bfloat16().float()],
     **{f"boundaries in {bits} bits": partial(_boundaries, bits) for bits in (8, 4)},
     "initial weights": lambda: [make_initial_weights(_small_llama(), 0, 1, seed=1)],
     "outer steps": _outer_steps,
@@ -363,8 +359,9 @@ def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterat
 
     for name, compute in computations.items():
         if not prefixes or name.startswith(tuple(prefixes)):
-            yield name, _digest(compute())
+            yield name, digest_results(compute())
 
 
-def _digest(tensors: Iterable[Tensor]) -> str:
+def digest_results(tensors: Iterable[Tensor]) -> str:
+    """Return the digest of a test vector's results."""
     return digest_tensors({str(index): tensor.cpu() for index, tensor in enumerate(tensors)})

@@ -1,4 +1,4 @@
-"""The inner optimizer of a swarm's local steps: AdamW, or Muon for the hidden matrices with AdamW for the rest.
+"""The inner optimizer of local steps: AdamW, or Muon for the hidden matrices with AdamW for the rest.
 
 It starts without any state in each update, so a verifier can replay the update from the weights alone. It runs on the
 device, and its bits depend on the compute class. `torch.optim` would use operations that the portable class lacks.
@@ -26,7 +26,6 @@ from sentinel_market.engine.compute.mapped import join_tensors, trim_between
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.layout import EMBEDDING, HEAD, ParameterSpec
 from sentinel_market.engine.optim import state
-from sentinel_market.engine.optim.optimizer import integer_power
 from sentinel_market.engine.values.gradient import clipping_factor
 from sentinel_market.engine.values.precision import DTYPES
 
@@ -210,6 +209,17 @@ class InnerOptimizer:
 def join_norms(norms: Iterable[float]) -> float:
     """Return the norm of all groups together. The last bit of `math.hypot` may depend on Python's version."""
     return math.sqrt(math.fsum(norm * norm for norm in norms))
+
+
+def integer_power(base: float, exponent: int) -> float:
+    """Return an integer power by repeated squaring. The last bit of `**` depends on the system."""
+    result = 1.0
+    while exponent:
+        if exponent & 1:
+            result *= base
+        base *= base
+        exponent >>= 1
+    return result
 
 
 def _store(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:

@@ -2,7 +2,8 @@
 
 Each rank (the process of one device) builds a `ShardedStage`. Only the frozen matrices of the layers are sharded,
 and every rank has all LoRA adapters. The embedding and the head are replicated. So the loss needs no communication,
-and the ranks may compute it in different numbers of chunks.
+and the ranks may compute it in different numbers of chunks. After each backward pass, all ranks have the same
+gradient. So each rank takes the local steps with an inner optimizer of its own, and no weights are exchanged.
 
 FSDP2 gives the bits of a single device. Tensor parallelism splits sums, so its degree is part of the compute class.
 Sums use all-gather and then add in rank order, because the order of NCCL's all-reduce depends on the topology.
@@ -11,7 +12,7 @@ Sums use all-gather and then add in rank order, because the order of NCCL's all-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -105,8 +106,6 @@ class ShardedStage(StageModel):
             precision=precision,
         )
         self._tensor_parallel = tensor_parallel
-        # With FSDP2, this is the sum of the gradients of the microbatches so far.
-        self._gradient = torch.zeros(0 if tensor_parallel else self.size, device=self.device)
         names = {parameter: name for name, parameter in self.transformer.named_parameters()}
         mesh = DeviceMesh.from_group(dist.group.WORLD, self.device.type)  # type: ignore[arg-type]
         for index in self._own_layers:
@@ -128,10 +127,6 @@ class ShardedStage(StageModel):
             return torch.empty(0, device=self.device)
         return super()._load_frozen(name, precision)
 
-    def load_weights(self, weights: Tensor) -> None:
-        super().load_weights(weights)
-        self._gradient.zero_()
-
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
@@ -141,21 +136,44 @@ class ShardedStage(StageModel):
         """
         rank = dist.get_rank()
         if self._tensor_parallel:
-            outputs = super().run_microbatches(microbatches, config, num_targets)
+            outputs = [self._run_share(each, config, num_targets, dist.get_world_size()) for each in microbatches]
             return outputs if rank == 0 else []
 
         # A rank without a microbatch repeats the last microbatch, because the other ranks need its shards.
-        output = self.run_microbatch(microbatches[min(rank, len(microbatches) - 1)], config, num_targets)
-        can_run_backward = self.is_last or microbatches[0].output_gradient is not None
-        if num_targets is not None and can_run_backward:
-            for gradient in _gather(self._flatten_gradients())[: len(microbatches)]:
-                self._gradient += gradient
-            self.zero_grad()
+        output = self._run_share(microbatches[min(rank, len(microbatches) - 1)], config, num_targets, len(microbatches))
         return [output] if rank < len(microbatches) else []
 
-    def accumulated_gradient(self) -> Tensor:
-        gradient = _all_reduce(self._flatten_gradients()) if self._tensor_parallel else self._gradient
-        return gradient.cpu()
+    def _run_share(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None, num_ranks: int
+    ) -> MicrobatchOutput:
+        """Run a microbatch, and add the gradients of the first `num_ranks` ranks to the step's, in rank order."""
+        if num_targets is None or not (self.is_last or microbatch.output_gradient is not None):
+            return self.run_microbatch(microbatch, config, num_targets)
+        totals = [parameter.grad for parameter in self.trained_parameters]
+        self.zero_grad()
+        output = self.run_microbatch(microbatch, config, num_targets)
+        shares = self._gather_gradients()[:num_ranks]
+        for index, parameter in enumerate(self.trained_parameters):
+            terms = [term for term in (totals[index], *(share[index] for share in shares)) if term is not None]
+            # The copy keeps a view from holding a rank's whole vector.
+            parameter.grad = reduce(Tensor.add_, terms[1:], terms[0].clone()) if terms else None
+        return output
+
+    def _gather_gradients(self) -> list[list[Tensor | None]]:
+        """Return each rank's gradient of each trained parameter, or None. The optimizer skips a parameter with None."""
+        # With tensor parallelism, every rank has the whole gradient of the token rows, which must count once.
+        has_copy = self._tensor_parallel and dist.get_rank() > 0
+        counts = [
+            parameter.grad is not None and not (has_copy and spec.layer not in self._own_layers)
+            for spec, parameter in self._trained.items()
+        ]
+        by_rank = zip(
+            _gather(self._flatten_gradients()), _gather(torch.tensor(counts, device=self.device)), strict=True
+        )
+        return [
+            [spec.view(flat) if flag else None for spec, flag in zip(self.specs, flags.tolist(), strict=True)]
+            for flat, flags in by_rank
+        ]
 
 
 def _is_sharded(name: str) -> bool:

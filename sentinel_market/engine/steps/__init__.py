@@ -1,13 +1,11 @@
-"""The training step. Start at `step.train_pipeline_step`, which makes two calls for each stage:
+"""Training, in three levels. Read them in this order:
 
-1. `step.compute_update` runs a `stage.Stage` on a batch, with the `loss`. It clips and quantizes the gradient.
-   Another machine can replay this call bit for bit.
-2. `checkpoint.apply_gradient` takes an AdamW step with that gradient.
-
-In a swarm, each replica makes the first call, and `merge` applies the mean of their updates. After local steps, an
-update is a pseudo-gradient, which `merge` checks (`loss_check`, `row_check`) and applies with the outer optimizer.
-That optimizer adds `noise` to the weights of a model from scratch.
+1. `step` runs one batch forward and backward through each `stage.Stage`, with the `loss`.
+2. `round` takes a replica's local steps with the inner optimizer, and returns the update of each stage.
+   Another machine can replay a round bit for bit.
+3. `merge` checks the mean of all replicas' updates on the whole model (`loss_check`, `row_check`), and applies it to
+   the `checkpoint` with the outer optimizer. That optimizer adds `noise` to the weights of a model from scratch.
 
 `inputs` turns a spec into the arguments of these calls. `pipeline` has the schedule in which stages exchange tensors.
-`payloads` serializes the outputs of a step.
+`payloads` serializes updates and those tensors.
 """

@@ -1,9 +1,7 @@
-"""The training state of a pipeline stage, and its AdamW step.
+"""The training state of a pipeline stage, and its file.
 
-The step gives the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
-since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
-
-With local steps, a large state stays on the disk: its vectors are memory-mapped and read-only (see `utils.mapped`).
+N is the length of a stage's flat vector of trainable weights (see `models.layout`).
+A large state stays on the disk: its vectors are memory-mapped and read-only (see `utils.mapped`).
 """
 
 from __future__ import annotations
@@ -14,13 +12,9 @@ import torch
 from torch import Tensor
 
 from sentinel_market.engine.compute.mapped import to_buffer
-from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.optim.optimizer import adamw_step_
 from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.engine.values.arrays import make_vector, map_chunks
-from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
+from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.engine.values.tensors import (
-    NonFiniteError,
     is_finite,
     list_file_parts,
     load_tensors,
@@ -36,10 +30,13 @@ _MAX_STEP = 2**40
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
-    """The trained weights of a stage and AdamW's two moments: fp32, shape [N] each.
+    """The trained weights of a stage, and the state of its optimizer.
 
-    `step` counts the gradients that the moments have seen, and decides their bias correction. In a swarm it counts
-    the rounds. With local steps, `first_moment` is the momentum of the outer optimizer, and `second_moment` is empty.
+    Attributes:
+        weights: fp32, shape [N].
+        first_moment: The momentum of the outer optimizer: fp32, shape [N].
+        second_moment: It is empty. Only a local run without rounds keeps AdamW's two moments in these fields.
+        step: The number of rounds, or the number of gradients that AdamW's moments have seen.
     """
 
     weights: Tensor
@@ -48,20 +45,15 @@ class Checkpoint:
     step: int
 
     @classmethod
-    def initial(cls, model: StageLayout, seed: int, *, local_steps: int = 1) -> Checkpoint:
-        """Return the state before the first step. Without local steps, it is in memory and can be overwritten."""
-        weights = model.initial_weights(seed)
-        return cls.from_weights(weights if local_steps > 1 else weights.clone(), local_steps=local_steps)
+    def initial(cls, model: StageLayout, seed: int) -> Checkpoint:
+        """Return the state before the first round."""
+        return cls.from_weights(model.initial_weights(seed))
 
     @classmethod
-    def from_weights(cls, weights: Tensor, *, local_steps: int = 1) -> Checkpoint:
-        """Return the state of an optimizer that has seen no gradient yet."""
-        if local_steps > 1:
-            momentum = make_vector(lambda part: torch.zeros_like(weights[part]), len(weights))
-            return cls(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=0)
-        return cls(
-            weights=weights, first_moment=torch.zeros_like(weights), second_moment=torch.zeros_like(weights), step=0
-        )
+    def from_weights(cls, weights: Tensor) -> Checkpoint:
+        """Return the state with these weights (fp32, shape [N]), and a momentum of zero."""
+        momentum = make_vector(lambda part: torch.zeros_like(weights[part]), len(weights))
+        return cls(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=0)
 
     def extract_weights(self) -> Tensor:
         """Return a copy of the weights, unless they are memory-mapped, so that the moments can be freed."""
@@ -84,10 +76,9 @@ class Checkpoint:
         return digest_blob(to_buffer(self.weights))
 
     def to_bytes(self) -> Blob:
-        """Return the state as a safetensors file. Only with local steps can the result be memory-mapped."""
+        """Return the state as a safetensors file. Unless it has AdamW's moments, it may be memory-mapped."""
         parts = self.to_parts()
-        has_local_steps = len(self.second_moment) == 0
-        return join_blob(parts) if has_local_steps else b"".join(parts)
+        return b"".join(parts) if len(self.second_moment) else join_blob(parts)
 
     def to_parts(self) -> list[Blob]:
         """Return the consecutive parts of `to_bytes`. They share their memory with a state on the host."""
@@ -127,45 +118,3 @@ def _make_header(size: int, second_moment_size: int) -> bytes:
     sizes = dict(zip(_VECTORS, (size, second_moment_size, size), strict=True))
     vectors = {name: torch.empty(length, device="meta") for name, length in sizes.items()}
     return make_header(vectors | {"step": torch.tensor(0)})[0]
-
-
-def apply_gradient(
-    model: StageLayout,
-    checkpoint: Checkpoint,
-    gradient: QuantizedGradient,
-    *,
-    config: TrainingConfig,
-    position: int,
-    in_place: bool = False,
-) -> Checkpoint:
-    """Return the state after one AdamW step. The state, the gradient and `model.decay_mask` are on one device.
-
-    Args:
-        position: The step's place in the learning rate schedule.
-        in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
-
-    Raises:
-        NonFiniteError: The weights or the moments overflow.
-    """
-    lr = config.learning_rate_at(position)
-    state = checkpoint if in_place else checkpoint.clone()
-    if not len(state.second_moment):  # A job file may name a checkpoint of local steps as its start.
-        state = replace(state, second_moment=torch.zeros_like(state.weights))
-    decay_mask = model.decay_mask  # Fill this cached property now, or each thread would build the mask.
-
-    def step_chunk(chunk: slice) -> None:
-        adamw_step_(
-            state.weights[chunk],
-            gradient.dequantize(chunk),
-            m=state.first_moment[chunk],
-            v=state.second_moment[chunk],
-            step=checkpoint.step,
-            lr=lr,
-            config=config,
-            decay_mask=decay_mask[chunk],
-        )
-
-    map_chunks(step_chunk, model.size, on_host=state.weights.is_cpu)
-    if not (is_finite(state.weights) and is_finite(state.second_moment)):
-        raise NonFiniteError("the optimizer step gives NaN or Inf")
-    return replace(state, step=state.step + 1)

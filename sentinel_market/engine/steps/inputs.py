@@ -13,7 +13,6 @@ from blake3 import blake3
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import TrainSpec, shard_rows
-from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shards import Fetch, make_shard_reader, open_local_shards
 from sentinel_market.engine.values.batches import Batch, LocalSteps, count_targets, make_batch, order_rows
@@ -46,8 +45,8 @@ def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corp
 
 def train_batch(
     spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, *, steps: int | None = None, position: int | None = None
-) -> Batch:
-    """Return the batch of a replica's update, after it has read `cursor` batches of this run.
+) -> LocalSteps:
+    """Return the rows of a replica's update, after it has read `cursor` batches of this run.
 
     Args:
         steps: Take at most this many local steps. An update never exceeds `local_steps`, or the replica's share.
@@ -56,26 +55,26 @@ def train_batch(
     Raises:
         ShardError: A shard with its rows is missing or malformed.
     """
-    config = training_config(spec)
-    if position is None or not spec.is_swarm:  # A single replica's rounds do not affect its steps.
-        position = cursor * config.replicas
-    if not config.has_local_steps:
-        index = cursor * config.replicas + replica
-        part, rows = corpus.load(_list_rows(spec, corpus, [index]))
-        return make_batch(part, rows, config.microbatch_size)
-
-    indices = spec.remaining_batches(replica, cursor)[: config.local_steps][:steps]
+    if position is None:
+        position = cursor * spec.parallelism.replicas
+    indices = spec.remaining_batches(replica, cursor)[: spec.training.local_steps][:steps]
     part, rows = corpus.load(_list_rows(spec, corpus, indices))
     tokens, targets = part.take(rows)
-    return Batch((), 0, local_steps=LocalSteps(tokens.int(), targets.int(), position, len(indices)))
+    return LocalSteps(tokens.int(), targets.int(), position, len(indices))
+
+
+def step_batch(spec: TrainSpec, corpus: Corpus, index: int) -> Batch:
+    """Return the run's batch with this index, in the order in which one replica reads them. Raises ShardError."""
+    size = spec.training.batch_size
+    start = (_first_batch(spec) + index) * size
+    part, rows = corpus.load(_order_rows(spec, corpus, range(start, start + size)))
+    return make_batch(part, rows, spec.training.microbatch_size)
 
 
 def read_replica_row(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, index: int) -> tuple[Tensor, Tensor]:
     """Return `LocalSteps.read_row` of the update at a cursor, without loading all its steps. Raises ShardError."""
     step, row = divmod(index, spec.training.batch_size)
-    steps = train_batch(spec, corpus, replica, cursor + step, steps=1).local_steps
-    assert steps is not None
-    return steps.read_row(row)
+    return train_batch(spec, corpus, replica, cursor + step, steps=1).read_row(row)
 
 
 def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
@@ -119,9 +118,9 @@ def _first_batch(spec: TrainSpec) -> int:
 def _count_adjacent_batches(spec: TrainSpec) -> int:
     """Return how many of a replica's batches lie side by side in the data.
 
-    With local steps on sharded data, they fill whole shards, so that several replicas need not download each shard.
+    On sharded data they fill whole shards, so that several replicas need not download each shard.
     """
-    return shard_rows(spec.model.seq_len) if spec.data.shards and spec.training.has_local_steps else 1
+    return shard_rows(spec.model.seq_len) if spec.data.shards else 1
 
 
 def _list_rows(spec: TrainSpec, corpus: Corpus, batches: Iterable[int]) -> list[int]:

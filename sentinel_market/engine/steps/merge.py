@@ -1,8 +1,6 @@
-"""The merge of a swarm's updates, and the optimizer step that everybody takes with the result. Start at `merge_round`.
+"""The merge of the replicas' updates, and the step that everybody takes with the result. Start at `merge_round`.
 
-With one local step, an update is a clipped gradient and the optimizer is AdamW: synchronous data parallelism. With
-more, an update is a *pseudo-gradient*: the weights before the local steps, minus those after them. The *outer
-optimizer* then applies their mean with Nesterov momentum, as in DiLoCo (Douillard et al.,
+The *outer optimizer* applies the mean of the pseudo-gradients with Nesterov momentum, as in DiLoCo (Douillard et al.,
 https://arxiv.org/abs/2311.08105). A model from scratch also gets `noise` in that step.
 Only the loss check depends on the compute class. N is the size of a stage.
 """
@@ -23,13 +21,13 @@ from torch import Tensor
 from sentinel_market.engine.compute.device import is_cpu
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Sequences
-from sentinel_market.engine.steps.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
 from sentinel_market.engine.steps.noise import plan_noise
 from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage, StageLayout
 from sentinel_market.engine.values.arrays import Array, as_array, make_vector, map_chunks
-from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient, quantize_chunks, quantize_gradient
 from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors, is_finite
 
@@ -47,10 +45,10 @@ class Contribution:
 
     Attributes:
         load: Returns the replica's update. The merge holds all updates at once, so memory-map a large one.
-        weight: Its weight in the mean: the targets of a gradient, or the local steps of a pseudo-gradient.
-        norm: The L2 norm of a pseudo-gradient. Gradients are clipped already, so they all count as 0.
-        limit: The bound on each element of a pseudo-gradient.
-        read_row: For a pseudo-gradient, a function like `LocalSteps.read_row` of its batch.
+        weight: Its weight in the mean, which is the number of its local steps.
+        norm: The L2 norm of the update.
+        limit: The bound on each element of the update.
+        read_row: A function like `LocalSteps.read_row` of its steps. Only the loss check needs it.
     """
 
     load: Callable[[], QuantizedGradient]
@@ -60,15 +58,8 @@ class Contribution:
     read_row: ReadRow | None = None
 
     @classmethod
-    def for_batch(cls, batch: Batch, update: QuantizedGradient | None, config: TrainingConfig) -> Contribution:
-        """Return the contribution of a batch's complete update. It keeps the update and the rows in memory.
-
-        A gradient is weighted by its number of targets, so the mean is the gradient of the combined batch.
-        """
-        assert update is not None
-        steps = batch.local_steps
-        if steps is None:
-            return cls(lambda: update, max(1, batch.num_targets))
+    def for_batch(cls, steps: LocalSteps, update: QuantizedGradient, config: TrainingConfig) -> Contribution:
+        """Return the contribution of the update of these steps. It keeps the update and the rows in memory."""
         # An AdamW step moves a weight by about the learning rate at most. A Muon step rarely moves one further.
         limit = math.fsum(steps.learning_rates(config))
         return cls(lambda: update, steps.num_steps, update.norm, limit=limit, read_row=steps.read_row)
@@ -108,8 +99,8 @@ def merge_round(
 ) -> Merge:
     """Merge the updates of each stage by themselves, in the order of their replicas, and take the optimizer step.
 
-    With local steps, the loss check evaluates the whole model twice, and runs the row check once. If the merge fails
-    it, and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
+    The loss check evaluates the whole model twice, and runs the row check once. If the merge fails the loss
+    check, and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
     whole replicas. With R replicas, that takes about 2 log2(R) more trials if one is harmful, and up to about 2 R.
     Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept replicas, unless those
     have under half of the steps.
@@ -132,10 +123,7 @@ def merge_round(
         updates = []
         states = []
         for model, checkpoint, own in zip(stages, checkpoints, contributions, strict=True):
-            device = checkpoint.weights.device
-            update = merge_updates(
-                own, config, model.size, paddings=model.paddings, kept=kept, scale=scale, device=device
-            )
+            update = merge_updates(own, config, model.size, paddings=model.paddings, kept=kept, scale=scale)
             state = apply_merged(model, checkpoint, update, config=config, steps=steps, clears_momentum=clears_momentum)
             updates.append(update)
             states.append(state)
@@ -143,7 +131,7 @@ def merge_round(
 
     all_updates = frozenset(range(len(contributions[0])))
     merge = merge_only(all_updates, clears_momentum=not all_updates)
-    if not config.has_local_steps or common_rows is None or not all_updates:
+    if common_rows is None or not all_updates:
         return merge
 
     assert len(stages) == stages[0].num_stages, "the loss check needs the whole model"
@@ -325,34 +313,17 @@ def apply_merged(
     config: TrainingConfig,
     steps: range,
     clears_momentum: bool = False,
-    in_place: bool = False,
 ) -> Checkpoint:
-    """Return the state after a round. Without a swarm, `merged` is the gradient of a single step.
+    """Return the state after a round: one step of SGD with a learning rate of 1, and usually with Nesterov momentum.
 
     Args:
         steps: The steps that the round covers, counted over all replicas.
         clears_momentum: Whether the outer optimizer starts this step from zero momentum.
-        in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
-            With local steps it never does, because a large state is memory-mapped and read-only.
 
     Raises:
         NonFiniteError: The state overflows.
     """
-    if not config.has_local_steps:
-        return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
-    return _step_outer_optimizer(model, checkpoint, merged, config=config, steps=steps, clears_momentum=clears_momentum)
-
-
-def _step_outer_optimizer(
-    model: StageLayout,
-    checkpoint: Checkpoint,
-    merged: QuantizedGradient,
-    *,
-    config: TrainingConfig,
-    steps: range,
-    clears_momentum: bool,
-) -> Checkpoint:
-    """Return the state after one step of SGD with a learning rate of 1, and usually with Nesterov momentum."""
+    clears_momentum |= len(checkpoint.second_moment) > 0  # AdamW's first moment is no momentum of pseudo-gradients.
     clears_momentum |= config.clears_momentum and steps.start == 0
     # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
     # A run of one round then gives the plain mean of the replicas.

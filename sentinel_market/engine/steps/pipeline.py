@@ -149,10 +149,3 @@ def encode_output(output: MicrobatchOutput, config: TrainingConfig) -> Microbatc
     if output.input_gradient is not None:
         output = replace(output, input_gradient=get_codec(config, "backward").encode(output.input_gradient))
     return output
-
-
-def decode_published(field: str, tensor: Tensor, shape: Shape, config: TrainingConfig) -> Tensor:
-    """Return the values of one field of an encoded `MicrobatchOutput`, in fp32."""
-    if field == "losses":
-        return tensor
-    return get_codec(config, "forward" if field == "activation" else "backward").decode(tensor, shape)

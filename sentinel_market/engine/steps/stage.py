@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -48,14 +47,6 @@ class StageLayout:
         self.specs = tuple(specs)
         self.size = specs[-1].stop
         self.paddings = tuple(spec.padding for spec in specs if spec.padded_size > spec.size)
-
-    @cached_property
-    def decay_mask(self) -> Tensor:
-        """bool, shape [N]. It is true where weight decay applies."""
-        mask = torch.zeros(self.size, dtype=torch.bool)
-        for spec in self.specs:
-            spec.view(mask).fill_(spec.decay)
-        return mask
 
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
@@ -139,8 +130,7 @@ class Stage(StageLayout, ABC):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         """Take a step of the `InnerOptimizer`, which `load_weights` resets, and return the gradient's norm.
 
-        The stage must be on one device. One that streams its trained layers must be the whole model, and runs most
-        of its backward pass only now.
+        A stage that streams its trained layers must be the whole model, and runs most of its backward pass only now.
 
         Raises:
             NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.
@@ -150,8 +140,8 @@ class Stage(StageLayout, ABC):
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         """Return the sum of `count_distinct_rows` over the accumulated gradients of the dense matrices.
 
-        This frees the gradient. The stage must be on one device. A stage that streams trained layers runs most of its
-        backward pass only now, and holds the gradient of one layer at a time.
+        This frees the gradient. A stage that streams trained layers runs most of its backward pass only now, and holds
+        the gradient of one layer at a time.
         """
 
     @abstractmethod

@@ -7,7 +7,7 @@ step. In shapes, B is the microbatch size, T the sequence length, and D the hidd
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
@@ -66,6 +66,11 @@ class LocalSteps:
             rows = list(range(start, start + config.batch_size))
             yield make_batch(sequences, rows, config.microbatch_size)
 
+    def take_steps(self, num_steps: int) -> LocalSteps:
+        """Return the rows of an update that has stopped after this many steps, from 1 to `self.num_steps`."""
+        num_rows = len(self.tokens) // self.num_steps * num_steps
+        return LocalSteps(self.tokens[:num_rows], self.targets[:num_rows], self.position, num_steps)
+
     def read_row(self, index: int) -> tuple[Tensor, Tensor]:
         """Return the tokens and the targets of a row: int32, shape [T] each."""
         return self.tokens[index], self.targets[index]
@@ -83,30 +88,13 @@ class LocalSteps:
 class Batch:
     """The microbatches of a step, or some of them. The loss is a mean over the `num_targets` of the whole step.
 
-    An update of several steps has only `local_steps`.
-
     Attributes:
         loss_sources: In the validation batch of a mixture, the source of each loss: int64, shape [num_targets].
     """
 
     microbatches: tuple[Microbatch, ...]
     num_targets: int
-    local_steps: LocalSteps | None = None
     loss_sources: Tensor | None = None
-
-    @property
-    def num_steps(self) -> int:
-        """The number of local steps, or 1 without them."""
-        return 1 if self.local_steps is None else self.local_steps.num_steps
-
-    def take_steps(self, num_steps: int) -> Batch:
-        """Return the batch of an update that has stopped after this many steps, from 1 to `self.num_steps`."""
-        steps = self.local_steps
-        if steps is None:
-            return self
-        num_rows = len(steps.tokens) // steps.num_steps * num_steps
-        taken = LocalSteps(steps.tokens[:num_rows], steps.targets[:num_rows], steps.position, num_steps)
-        return replace(self, local_steps=taken)
 
 
 def local_learning_rates(config: TrainingConfig, position: int, num_steps: int) -> list[float]:

@@ -18,7 +18,7 @@ from sentinel_market.engine.values.tensors import NonFiniteError
 class MicrobatchOutput:
     """The outputs of a stage for one microbatch. All tensors are on the CPU.
 
-    `activation` and `input_gradient` are fp32 when a `Stage` returns them, and are encoded in an `Update`.
+    `activation` and `input_gradient` are fp32 when a `Stage` returns them, and are encoded for its neighbours.
 
     Attributes:
         losses: Shape [n], in nats, one for each target. Only the last stage has them.

@@ -22,6 +22,8 @@ from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.utils.errors import ConfigError
 
 ZERO_ADDRESS: Final = "0x" + "0" * 40
+ABI_NAMES: Final = (*CONTRACTS, "Pool")
+"""All contracts that a client calls. Each pool has its own address, which the factory knows."""
 AbiEntry = Any
 """A function, event, error or parameter in the JSON form of the Solidity compiler."""
 
@@ -46,14 +48,14 @@ class Artifact:
 
 @cache
 def load_artifact(name: str) -> Artifact:
-    """Read one of `CONTRACTS`, or one of their libraries, from the package."""
+    """Read one of `ABI_NAMES`, or one of their libraries, from the package."""
     content = json.loads((resources.files("sentinel_market.network.chain") / "abi" / f"{name}.json").read_bytes())
     return Artifact(content["abi"], content["bytecode"], content.get("libraries", {}))
 
 
-@lru_cache(maxsize=32)
+@lru_cache(maxsize=128)
 def load_contract(name: str, address: str) -> Contract:
-    """Return the web3.py object of one of `CONTRACTS` at an address.
+    """Return the web3.py object of one of `ABI_NAMES` at an address.
 
     Building the object is slow, so all clients share it, and it has no connection. Pass its functions to
     `ChainReader.call` or `Transactor.send`.
@@ -73,7 +75,7 @@ def _build_contract_class(name: str) -> type[Contract]:
 def abi_version() -> str:
     """Return a digest of all functions, events and errors, to detect a deployment that does not fit this program."""
     lines = []
-    for name in CONTRACTS:
+    for name in ABI_NAMES:
         for entry in load_artifact(name).abi:
             if entry["type"] in ("function", "event", "error"):
                 outputs = _list_types(entry.get("outputs", []))

@@ -13,7 +13,7 @@ from sentinel_market.protocol.market import Domain, Job, LeaseId, Report, Slash
 
 
 class Court(ContractClient):
-    """The client of contracts/Court.sol."""
+    """The client of contracts/core/Court.sol."""
 
     NAME = "Court"
 

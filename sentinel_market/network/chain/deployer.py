@@ -1,7 +1,7 @@
 """Deploy the contracts on an EVM chain.
 
-The Court creates the registry, the vault and the market in one transaction. Each of the market's libraries, the
-pools and a test token take one more.
+Each contract and each of the market's libraries takes one transaction. The last transaction connects the vault to the
+market and the court.
 """
 
 from __future__ import annotations
@@ -140,37 +140,13 @@ def deploy_contracts(
         max_gas_price=max_gas_price,
     )
 
-    token = parameters.token
-    if token is None:
-        decimals = parameters.currency.decimals
-        token = transactor.deploy(
-            "Token", decimals, intent=f"deploy a test token with {decimals} decimals"
-        ).contract_address
-        assert token is not None
-    config = _build_config(parameters, token)
-    libraries = {}
-    for name in load_artifact("Court").libraries:
-        address = transactor.deploy(name, intent=f"deploy the library {name}").contract_address
-        assert address is not None
-        libraries[name] = address
-    receipt = transactor.deploy("Court", config, intent="deploy the contracts", libraries=libraries)
-    assert receipt.contract_address is not None
-
-    court = load_contract("Court", receipt.contract_address).functions
-    market = reader.call(court.market())
-    pools = transactor.deploy("Pools", market, intent="deploy the pools").contract_address
-    assert pools is not None
+    contracts = _create_contracts(transactor, parameters)
+    connect = load_contract("StakeVault", contracts["StakeVault"]).functions.connect(contracts["Court"])
+    receipt = transactor.send(connect, intent="connect the contracts", once=True)
     return Network(
         rpc=tuple(rpc),
         chain_id=chain_id,
-        contracts={
-            "Token": token,
-            "VerifierRegistry": reader.call(court.registry()),
-            "StakeVault": reader.call(court.vault()),
-            "Market": market,
-            "Court": receipt.contract_address,
-            "Pools": pools,
-        },
+        contracts=contracts,
         abi_version=abi_version(),
         deployed_block=receipt.block,
         symbol=parameters.currency.symbol,
@@ -204,6 +180,30 @@ def require_suitable_chain(provider: FallbackProvider) -> None:
         )
 
 
+def _create_contracts(transactor: Transactor, parameters: DeploymentParameters) -> dict[str, str]:
+    """Deploy each contract after those that it needs, and return their addresses by their names."""
+
+    def deploy(name: str, *args: Any, libraries: dict[str, str] | None = None) -> str:
+        address = transactor.deploy(name, *args, intent=f"deploy {name}", libraries=libraries).contract_address
+        assert address is not None
+        return address
+
+    token = parameters.token or deploy("Token", parameters.currency.decimals)
+    registry = deploy("VerifierRegistry", parameters.owner)
+    vault = deploy("StakeVault", token, parameters.slashable_period)
+    libraries = {name: deploy(name) for name in load_artifact("Market").libraries}
+    market = deploy("Market", _build_config(parameters), vault, registry, libraries=libraries)
+    return {
+        "Token": token,
+        "VerifierRegistry": registry,
+        "StakeVault": vault,
+        "Market": market,
+        "Court": deploy("Court", market, parameters.countersignatures),
+        "MarketLens": deploy("MarketLens", market),
+        "PoolFactory": deploy("PoolFactory", market),
+    }
+
+
 def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
     """Return the mean block time of the last hundred blocks, clamped to between 1 and 15 seconds."""
     oldest = max(1, newest - 100)
@@ -211,19 +211,15 @@ def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
     return round(min(15.0, max(1.0, seconds)), 1)
 
 
-def _build_config(parameters: DeploymentParameters, token: str) -> dict[str, Any]:
-    """Return the struct `Config`, which the Court's constructor takes."""
+def _build_config(parameters: DeploymentParameters) -> dict[str, Any]:
+    """Return the struct `Config`, which the market's constructor takes."""
     return {
-        "token": token,
-        "owner": parameters.owner,
         "coordinator": parameters.coordinator,
         "coordinatorFeeBps": parameters.coordinator_fee_bps,
         "acceptancePeriod": parameters.acceptance_period,
         "minHoldPeriod": parameters.min_hold_period,
         "gracePeriod": parameters.grace_period,
-        "slashablePeriod": parameters.slashable_period,
         "minStake": parameters.min_stake,
         "minDeposit": parameters.min_deposit,
-        "countersignatures": parameters.countersignatures,
         "bounds": {to_camel(name): value for name, value in vars(parameters.bounds).items()},
     }

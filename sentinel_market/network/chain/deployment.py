@@ -8,7 +8,6 @@ from functools import partial
 from pydantic.alias_generators import to_snake
 
 from sentinel_market.network.chain.reader import ChainReader
-from sentinel_market.protocol.limits import MAX_ROUND_SECONDS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,9 +62,9 @@ class Deployment:
     def stop_seconds(self) -> int:
         """The longest time that a stopping worker needs to finish its round, with ten minutes to spare.
 
-        A worker takes a swarm only if it can deliver an update of one step in half of the grace period.
+        A worker takes a job only if it can deliver an update of one step in half of the grace period.
         """
-        return self.min_hold_period + max(MAX_ROUND_SECONDS, self.grace_period // 2) + 600
+        return self.min_hold_period + self.grace_period // 2 + 600
 
 
 def read_deployment(reader: ChainReader) -> Deployment:

@@ -30,8 +30,11 @@ class LogReader:
 
     def __init__(self, provider: FallbackProvider, addresses: Mapping[str, str]) -> None:
         self._provider = provider
-        self._addresses = addresses
         self._names = {address.lower(): name for name, address in addresses.items() if name != "Token"}
+
+    def add_contract(self, name: str, address: str) -> None:
+        """Also decode the events of a contract that is not in the network file, such as a pool."""
+        self._names[address.lower()] = name
 
     def fetch(
         self, events: Sequence[ContractEvent], *, first_block: int, last_block: int, indexed: Sequence[str] = ()
@@ -62,12 +65,12 @@ class LogReader:
             name = self._names.get(log["address"].lower())
             if name is not None and log["topics"]:
                 topic = log["topics"][0].to_0x_hex()
-                events: Any = load_contract(name, self._addresses[name]).events
+                events: Any = load_contract(name, log["address"]).events
                 decoded += [self._decode_log(event, log) for event in events if event.topic == topic]
         return decoded
 
     def _decode_log(self, event: ContractEvent, log: LogReceipt) -> ChainEvent:
-        """Decode without `ContractEvent.process_log`, which takes several times the CPU for a swarm's record."""
+        """Decode without `ContractEvent.process_log`, which takes several times the CPU for a large record."""
         inputs: Any = event.abi["inputs"]
         topic_fields = [field for field in inputs if field["indexed"]]
         data_fields = [field for field in inputs if not field["indexed"]]

@@ -5,17 +5,19 @@ A job's round records form a hash chain: each names its parent, and the first na
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from typing import NamedTuple
 
 from eth_utils.abi import function_abi_to_4byte_selector
+from web3.contract.contract import ContractFunctions
 
 from sentinel_market.network.chain.abis import bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.reader import ChainReader
 from sentinel_market.network.chain.rpc import ReorganizationError
 from sentinel_market.network.chain.structs import (
+    decode_changes,
     decode_job,
     decode_lease,
     decode_position,
@@ -43,7 +45,7 @@ class _CachedRecord(NamedTuple):
 
 
 class Market(ContractClient):
-    """The client of contracts/Market.sol."""
+    """The client of contracts/core/Market.sol, and of its views in contracts/periphery/MarketLens.sol."""
 
     NAME = "Market"
 
@@ -51,11 +53,31 @@ class Market(ContractClient):
         super().__init__(reader, transactor)
         self._newest: _CachedRecord | None = None  # A cache of one entry, for a job's newest record.
 
+    @property
+    def _lens(self) -> ContractFunctions:
+        return self._reader.get_contract("MarketLens").functions
+
     def get_job(self, job_id: str, *, block: int | None = None) -> Job:
         """Return a job. The contract reverts with UnknownJob if the block does not have it."""
         block = self._reader.resolve_block(block)
-        result = self._reader.call(self.functions.getJob(bytes.fromhex(job_id)), block=block)
+        result = self._reader.call(self._lens.getJob(bytes.fromhex(job_id)), block=block)
         return decode_job(result, job_id=job_id, block=block, time=self._reader.block_time(block))
+
+    def refresh_job(self, earlier: Job, slots: Collection[int], *, since: int, block: int) -> Job:
+        """Like `get_job`, but read only some slots, so that the size of the response does not grow with the job.
+
+        Any other slot is read only if its lease has begun or ended. So the result always shows who holds each slot, but
+        the other fields of such a lease, like `earned`, may be those of `earlier`.
+
+        Args:
+            slots: The numbers of the slots to read in any case.
+            since: The time of the block at which `earlier` was read.
+        """
+        result = self._reader.call(self._lens.getChanges(bytes.fromhex(earlier.id), sorted(slots), since), block=block)
+        job = decode_changes(result, earlier, block=block, time=self._reader.block_time(block))
+        if len(job.holders) != result["numHeld"]:  # A reorganization has undone a claim or a departure.
+            return self.get_job(job.id, block=block)
+        return job
 
     def find_job(self, job_id: str, *, block: int | None = None) -> Job | None:
         """Return a job, or None if the block does not have it."""
@@ -91,7 +113,7 @@ class Market(ContractClient):
 
     def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
         """Return the leases that an account holds now, in all jobs."""
-        structs = self._reader.call(self.functions.listHeldLeases(account), block=block)
+        structs = self._reader.call(self._lens.listHeldLeases(account), block=block)
         return [decode_lease(struct) for struct in structs]
 
     def get_position(self, job_id: str, account: str, *, block: int | None = None) -> Position:
@@ -101,12 +123,12 @@ class Market(ContractClient):
 
     def list_positions(self, account: str, *, block: int | None = None) -> list[Position]:
         """Return an account's positions in the jobs that reserve some of its stake now, in no fixed order."""
-        structs = self._reader.call(self.functions.listPositions(account), block=block)
+        structs = self._reader.call(self._lens.listPositions(account), block=block)
         return [decode_position(struct) for struct in structs]
 
     def list_job_positions(self, job: Job) -> list[Position]:
         """Return the positions of all accounts that have claimed a slot, at the block at which `job` was read."""
-        structs = self._reader.call_paged(self.functions.listJobPositions, bytes.fromhex(job.id), block=job.block)
+        structs = self._reader.call_paged(self._lens.listJobPositions, bytes.fromhex(job.id), block=job.block)
         return [decode_position(struct) for struct in structs]
 
     def has_settlement(self, job_id: str, number: int, *, block: int | None = None) -> bool:

@@ -1,16 +1,18 @@
-"""The client of the Pools contract, through which many backers pay for one run. Use it as `ChainClient.pools`."""
+"""The client of the pools, through which many backers pay for one run. Use it as `ChainClient.pools`."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from sentinel_market.network.chain.abis import bind_in_range, encode_call
+from web3.contract.contract import Contract, ContractFunction
+
+from sentinel_market.network.chain.abis import ZERO_ADDRESS, bind_in_range, encode_call, load_contract
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.chain.reader import ChainReader
 from sentinel_market.network.chain.structs import decode_pool, encode_terms
 from sentinel_market.network.chain.token import Token
-from sentinel_market.network.chain.transactor import Transactor
+from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
 from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
@@ -25,9 +27,9 @@ from sentinel_market.utils.errors import (
 
 
 class Pools(ContractClient):
-    """The client of contracts/Pools.sol."""
+    """The client of contracts/periphery/PoolFactory.sol, and of each `Pool` that the factory has opened."""
 
-    NAME = "Pools"
+    NAME = "PoolFactory"
 
     def __init__(self, reader: ChainReader, transactor: Transactor, market: Market, *, chain_id: int) -> None:
         super().__init__(reader, transactor)
@@ -40,15 +42,16 @@ class Pools(ContractClient):
 
     def get_pool(self, number: int) -> Pool:
         """Return a pool with its jobs. Raises ConfigError if there is none."""
-        if not 0 < number <= self.pool_count():
-            raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list --pools`")
+        contract = self._get_contract(number)
         block = self._reader.block_number()
-        result = self._reader.call(self.functions.getPool(number), block=block)
-        job_ids = result["pool"]["jobs"]
+        result = self._reader.call(contract.functions.getPool(), block=block)
+        job_ids = result["state"]["jobs"]
         if len(job_ids) > MAX_JOBS:
             raise ChainUnavailableError(f"the RPC node describes a pool with more than {MAX_JOBS} jobs")
         jobs = tuple(self._market.get_job(job_id.hex(), block=block) for job_id in job_ids)
-        pool = decode_pool(result, number=number, jobs=jobs, time=self._reader.block_time(block))
+        pool = decode_pool(
+            result, number=number, account=contract.address, jobs=jobs, time=self._reader.block_time(block)
+        )
         if pool.continuing_ends_at and pool.state != "running":
             return replace(pool, lacks_money=not self._can_pay_a_step(pool, block))
         return pool
@@ -56,6 +59,10 @@ class Pools(ContractClient):
     def list_newest_pools(self, limit: int) -> list[Pool]:
         """Return up to `limit` pools, newest first."""
         return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]
+
+    def is_pool(self, address: str) -> bool:
+        """Return whether an address is that of a pool."""
+        return bool(self._reader.call(self.functions.poolOfAccount(address)))
 
     def find_pool_number(self, job: Job) -> int | None:
         """Like `find_pool`, but return only the number, which needs a single call."""
@@ -73,11 +80,12 @@ class Pools(ContractClient):
 
     def get_pledge(self, number: int, account: str) -> Pledge:
         """Return an account's pledge. Its amount is 0 if the account is no backer."""
-        return Pledge(**self._reader.call(self.functions.getPledge(number, account)))
+        return Pledge(**self._reader.call(self._get_contract(number).functions.getPledge(account)))
 
     def list_pledges(self, number: int) -> list[Pledge]:
         """Return the pledges of all backers, in no fixed order."""
-        return [Pledge(**struct) for struct in self._reader.call_paged(self.functions.listPledges, number)]
+        structs = self._reader.call_paged(self._get_contract(number).functions.listPledges)
+        return [Pledge(**struct) for struct in structs]
 
     def read_proposal(self, pool: Pool) -> tuple[JobSpec, Proposal]:
         """Return the job file and the proposal with which a pool was opened.
@@ -115,15 +123,15 @@ class Pools(ContractClient):
         """Approve and pledge an amount, but at most what the pool still lacks. Return the pledged amount."""
         # The journal recognizes a repeated call by its calldata. So cap the amount at the fixed target, and not at
         # `pool.missing`, which may have changed when a command is repeated after a crash.
-        call = self.functions.pledge(pool.number, min(amount, pool.target))
+        call = load_contract("Pool", pool.account).functions.pledge(min(amount, pool.target))
         intent = f"pledge to pool {pool.number}"
         token = Token(self._reader, self._transactor)
-        token.approve_payment(min(amount, pool.missing), call=call, intent=intent, spender=self.NAME)
-        return int(self._transactor.send(call, intent=intent, once=True).get_event("Pledged").args["amount"])
+        token.approve_payment(min(amount, pool.missing), call=call, intent=intent, spender=pool.account)
+        return int(self._send(call, intent=intent, once=True).get_event("Pledged").args["amount"])
 
     def post_job(self, number: int) -> str:
         """Post the job of a full pool as its organizer, and return the job's id."""
-        receipt = self._transactor.send(self.functions.postJob(number), intent=f"post the job of pool {number}")
+        receipt = self._send(self._get_contract(number).functions.postJob(), intent=f"post the job of pool {number}")
         return str(receipt.get_event("PoolPosted").args["job"].hex())
 
     def quote_successor(self, number: int) -> tuple[int, int]:
@@ -131,12 +139,12 @@ class Pools(ContractClient):
 
         The money excludes what held and frozen pay can still cost. The call is rejected while a job of the pool runs.
         """
-        quote = self._reader.call(self.functions.quoteSuccessor(number))
+        quote = self._reader.call(self._get_contract(number).functions.quoteSuccessor())
         return quote["balance"], quote["steps"]
 
     def approval_digest(self, approval: Approval) -> str:
         """Return the digest that the network's owner signs. It is computed here, so no RPC node can swap it."""
-        return approval.digest(self._chain_id, self.address)
+        return approval.digest(self._chain_id)
 
     def post_successor(self, number: int, terms: Terms, signature: bytes = b"") -> str:
         """Continue an interrupted pool as its organizer, and return the new job's id.
@@ -145,22 +153,23 @@ class Pools(ContractClient):
             terms: The successor's terms, whose deadline counts from the posting.
             signature: The owner's signature of `approval_digest`, if the terms need one.
         """
-        call = bind_in_range(self.functions.postSuccessor, number, encode_terms(terms), signature)
-        receipt = self._transactor.send(call, intent=f"continue pool {number}")
+        call = bind_in_range(self._get_contract(number).functions.postSuccessor, encode_terms(terms), signature)
+        receipt = self._send(call, intent=f"continue pool {number}")
         return str(receipt.get_event("PoolPosted").args["job"].hex())
 
     def check_stall(self, number: int) -> None:
         """Close a pool's job if it has stalled since the last check. Otherwise store its steps for the next check."""
-        self._transactor.send(self.functions.checkStall(number), intent=f"check pool {number} for a stall")
+        self._send(self._get_contract(number).functions.checkStall(), intent=f"check pool {number} for a stall")
 
     def refund(self, number: int) -> int:
         """Take back the sender's pledge, or its share of the unspent budget. Return the amount.
 
         While a job has held or frozen pay, a later call collects the share of what was returned in between.
         """
+        contract = self._get_contract(number)
         intent = f"get a refund from pool {number}"
         try:
-            receipt = self._transactor.send(self.functions.refund(number), intent=intent)
+            receipt = self._send(contract.functions.refund(), intent=intent)
         except TransactionRejectedError as error:
             if error.name != "JobHasNotEnded":
                 raise
@@ -169,13 +178,26 @@ class Pools(ContractClient):
             raise TransactionRejectedError(error.name, message, error.values) from None
         # The refund includes any pledge whose command was interrupted. Close those in the journal, or a new pledge of
         # the same amount would be taken for a repetition, and not be sent.
-        pledge_without_amount = encode_call(self.functions.pledge(number, 0))[:-32]
-        self._transactor.journal.acknowledge_calls(self.address, pledge_without_amount)
+        pledge_without_amount = encode_call(contract.functions.pledge(0))[:-32]
+        self._transactor.journal.acknowledge_calls(contract.address, pledge_without_amount)
         return int(receipt.get_event("PledgeRefunded").args["amount"])
+
+    def _get_contract(self, number: int) -> Contract:
+        """Return the functions of a pool. Raises ConfigError if there is none."""
+        address = self._reader.call(self.functions.poolByNumber(number)) if 0 < number < 2**64 else ZERO_ADDRESS
+        if address == ZERO_ADDRESS:
+            raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list --pools`")
+        return load_contract("Pool", address)
+
+    def _send(self, call: ContractFunction, *, intent: str, once: bool = False) -> TransactionReceipt:
+        """Send a transaction to a pool. The receipt has the pool's events."""
+        self._reader.logs.add_contract("Pool", call.address)
+        return self._transactor.send(call, intent=intent, once=once)
 
     def _can_pay_a_step(self, pool: Pool, block: int) -> bool:
         """Return whether the money pays a successor of one step, if the newest job's held and frozen pay comes back."""
-        balance: int = self._reader.call(self.functions.quoteSuccessor(pool.number), block=block)["balance"]
+        call = load_contract("Pool", pool.account).functions.quoteSuccessor()
+        balance: int = self._reader.call(call, block=block)["balance"]
         least_budget = self._market.compute_budget(replace(pool.terms, steps=1))
         return balance + pool.accepted_jobs[-1].undecided_pay >= least_budget
 

@@ -8,7 +8,7 @@ from sentinel_market.network.chain.transactor import TransactionReceipt
 
 
 class VerifierRegistry(ContractClient):
-    """The client of contracts/VerifierRegistry.sol. Use it as `ChainClient.registry`."""
+    """The client of contracts/core/VerifierRegistry.sol. Use it as `ChainClient.registry`."""
 
     NAME = "VerifierRegistry"
 

@@ -15,8 +15,7 @@ from typing import Any, Final
 from eth_abi.exceptions import DecodingError
 from eth_utils.abi import function_abi_to_4byte_selector
 
-from sentinel_market.network.chain.abis import AbiEntry, decode_values, load_artifact
-from sentinel_market.network.manifest import CONTRACTS
+from sentinel_market.network.chain.abis import ABI_NAMES, AbiEntry, decode_values, load_artifact
 from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.utils.text import escape_controls
@@ -75,7 +74,6 @@ SENTENCES: Final[Mapping[str, str]] = {
     "TooEarlyToResolve": "only the job's verifier can decide this pay until {until:time}; try again after that",
     "NothingToResolve": "the account has no such pay in the job; `sentinel network resolve JOB` lists what is left",
     # Pools.
-    "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list --pools`",
     "PoolIsClosed": "the pool was closed at {closedAt:time}",
     "PoolIsFull": "the pool is full, and needs no more",
     "PledgeTooSmall": "the smallest pledge is {least:amount}",
@@ -157,7 +155,7 @@ def decode_revert(data: bytes, *, intent: str = "", fallback: str = "") -> Trans
 def errors_by_selector() -> dict[bytes, AbiEntry]:
     """Return the ABI entries of all contracts' errors, by their 4-byte selectors."""
     entries: list[AbiEntry] = []
-    for contract in CONTRACTS:
+    for contract in ABI_NAMES:
         entries.extend(load_artifact(contract).list_entries("error"))
     return {function_abi_to_4byte_selector(entry): entry for entry in entries + _BUILT_IN_ERRORS}
 

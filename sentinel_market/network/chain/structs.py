@@ -49,14 +49,19 @@ def decode_lease(struct: Struct) -> Lease:
 
 
 def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
-    """Decode the result of `Market.getJob`. `block` is the block that was read, and `time` is its timestamp."""
+    """Decode the result of `MarketLens.getJob`. `block` is the block that was read, and `time` is its timestamp."""
     terms = _decode(Terms, result["terms"])
     if not result["slots"] or len(result["slots"]) != terms.stages * terms.replicas:
         raise ChainUnavailableError("the RPC node describes a job whose slots do not fit its terms")
     slots = tuple(_decode_slot(slot) for slot in result["slots"])
-    struct = result["job"]
-    payroll = _decode(Payroll, struct["payroll"], steps=StepTotals(**struct["payroll"]["steps"]))
-    return _decode(Job, struct, id=job_id, terms=terms, slots=slots, payroll=payroll, block=block, time=time)
+    return _decode_job(result["job"], id=job_id, terms=terms, slots=slots, block=block, time=time)
+
+
+def decode_changes(result: Struct, earlier: Job, *, block: int, time: int) -> Job:
+    """Decode the result of `MarketLens.getChanges`. The terms and the other slots are those of `earlier`."""
+    changed = {slot["newest"]["id"]["slot"]: _decode_slot(slot) for slot in result["slots"]}
+    slots = tuple(changed.get(number, slot) for number, slot in enumerate(earlier.slots))
+    return _decode_job(result["job"], id=earlier.id, terms=earlier.terms, slots=slots, block=block, time=time)
 
 
 def decode_position(struct: Struct) -> Position:
@@ -64,12 +69,19 @@ def decode_position(struct: Struct) -> Position:
     return _decode(Position, struct, steps=StepTotals(**struct["steps"]))
 
 
-def decode_pool(result: Struct, *, number: int, jobs: tuple[Job, ...], time: int) -> Pool:
-    """Decode the result of `Pools.getPool`. `time` is the timestamp of the block that was read."""
+def decode_pool(result: Struct, *, number: int, account: str, jobs: tuple[Job, ...], time: int) -> Pool:
+    """Decode the result of `Pool.getPool`. `time` is the timestamp of the block that was read."""
     terms = _decode(Terms, result["terms"])
-    backers = result["backers"]
     return _decode(
-        Pool, result["pool"], number=number, terms=terms, num_backers=backers, jobs=jobs, time=time, lacks_money=False
+        Pool,
+        result["state"],
+        number=number,
+        account=account,
+        terms=terms,
+        num_backers=result["backers"],
+        jobs=jobs,
+        time=time,
+        lacks_money=False,
     )
 
 
@@ -88,6 +100,11 @@ def _decode(cls: type[T], struct: Mapping[str, Any], **values: Any) -> T:
                 value = value.hex()
             values[field.name] = tuple(value) if isinstance(value, list) else value
     return cls(**values)
+
+
+def _decode_job(struct: Struct, **values: Any) -> Job:
+    payroll = _decode(Payroll, struct["payroll"], steps=StepTotals(**struct["payroll"]["steps"]))
+    return _decode(Job, struct, payroll=payroll, **values)
 
 
 def _decode_slot(struct: Struct) -> Slot:

@@ -25,7 +25,7 @@ class Token(ContractClient):
         call = bind_in_range(self.functions.transfer, recipient, amount)
         return self._transactor.send(call, intent=f"send {exact_amount(amount)} to {recipient}", once=once)
 
-    def approve_payment(self, amount: int, *, call: ContractFunction, intent: str, spender: str = "StakeVault") -> bool:
+    def approve_payment(self, amount: int, *, call: ContractFunction, intent: str, spender: str | None = None) -> bool:
         """Approve the amount that a contract takes in a later call, such as a pledge.
 
         Nothing is sent if the allowance is enough, or if an interrupted command has sent the later call already.
@@ -33,7 +33,7 @@ class Token(ContractClient):
         Args:
             call: The later call, with its arguments.
             intent: Its description, for errors.
-            spender: The name of the contract.
+            spender: The address of the contract. None means the vault.
 
         Returns:
             Whether the later call was sent before.
@@ -44,12 +44,12 @@ class Token(ContractClient):
         if self._transactor.was_sent(call):
             return True
         sender = self._transactor.address
-        address = self._reader.addresses[spender]
+        address = spender or self._reader.addresses["StakeVault"]
         balance = self.balance_of(sender)
         if balance < amount:
             values = {"sender": sender, "balance": balance, "needed": amount}
             raise build_rejection("ERC20InsufficientBalance", values, intent)
         if self._reader.call(self.functions.allowance(sender, address)) < amount:
             approval = self.functions.approve(address, amount)
-            self._transactor.send(approval, intent=f"let the contract {spender} take {exact_amount(amount)}")
+            self._transactor.send(approval, intent=f"let the contract {address} take {exact_amount(amount)}")
         return False

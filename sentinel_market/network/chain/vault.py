@@ -61,7 +61,7 @@ class Account:
 
 
 class StakeVault(ContractClient):
-    """The client of contracts/StakeVault.sol."""
+    """The client of contracts/core/StakeVault.sol."""
 
     NAME = "StakeVault"
 

@@ -67,7 +67,6 @@ _FAUCET_SECONDS: Final = 120
 """The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
 _COPY_SECONDS: Final = 600
 """The extra timeout of a request for which the coordinator reads all records of an earlier job."""
-_MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
 _MAX_REPORTED_PAGES: Final = 256
@@ -330,20 +329,6 @@ class CoordinatorClient:
     def post_message(self, job_id: str, envelope: Envelope) -> None:
         """Append a message to the feed, unless it is there already. The caller must upload its blobs first."""
         self._request("POST", f"/jobs/{job_id}/feed", body=envelope.to_bytes())
-
-    def get_message(self, job_id: str, digest: str) -> Signed[Message] | None:
-        """Return a worker's message by its digest, or None if the feed lacks it."""
-        response = self._request(
-            "GET", f"/jobs/{job_id}/feed/{digest}", max_bytes=_MAX_STEP_ENVELOPE_BYTES, allowed=(404,)
-        )
-        if response.status == 404:
-            return None
-        envelope = self._parse_response(response, Envelope, "a message")
-        with contextlib.suppress(MalformedError):
-            signed = open_envelope(envelope)
-            if signed.digest == digest:
-                return signed
-        raise CoordinatorUnavailableError(f"the coordinator at {self.url} sent a wrong message for {digest[:16]}")
 
     def read_feed(
         self,

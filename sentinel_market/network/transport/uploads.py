@@ -23,7 +23,7 @@ from sentinel_market.utils.throttle import Throttle
 _JOIN_BYTES_PER_SECOND: Final = 10e6
 """The coordinator joins and stores a blob's parts at least this fast."""
 _JOIN_SLACK_SECONDS: Final = 300
-"""The extra time for a coordinator that is busy, since all workers of a swarm finish at once."""
+"""The extra time for a coordinator that is busy, since all workers of a job finish at once."""
 _POLL_SECONDS: Final = 1
 _MAX_STATE_BYTES: Final = 256
 _DAMAGED_BODY: Final = (400, 408, 422)

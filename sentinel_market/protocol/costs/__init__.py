@@ -1,4 +1,4 @@
 """The minimum prices of a job and its storage quotas, which all parties and the coordinator compute alike.
 
-`rates` and `fees` turn the times of `node.estimates` into prices, and `storage` plans the quotas at the coordinator.
+`rates` and `fees` turn times into prices, and `storage` plans the quotas at the coordinator.
 """

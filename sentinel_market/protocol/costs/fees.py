@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.estimates.workload import download_bytes, stored_base_bytes
-from sentinel_market.protocol.costs.rates import planned_step_seconds, step_price
+from sentinel_market.estimates.sizes import download_bytes, stored_base_bytes
+from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.costs.storage import (
     KEEP_DATA_SECONDS,
     KEEP_RESULT_SECONDS,
     KEEP_STEPS_SECONDS,
     checkpoint_bytes,
-    count_records,
     plan_storage,
     sharded_bytes,
 )
@@ -23,7 +22,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.pay_waits import count_periods, count_rounds, list_priced_staffings, settling_seconds
 
 # The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot and unpaid slot.
-_RECORD_GAS: Final = 155_000
+_RECORD_GAS: Final = 157_000
 _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000
 # The gas of `Market.settle`, rounded up: a fixed part, and a part for each account that it settles.
@@ -68,9 +67,9 @@ def min_verifier_price(spec: JobSpec, gas_price: int, *, hourly_price: int, busy
     """Return the lowest price of a step for a verifier: its time, and a share of the gas of records and settlements.
 
     Args:
-        busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
+        busy_seconds: The time of the verifier's replays, merges and evaluations, divided by the job's steps.
     """
-    num_staffed = spec.round_kind.priced_replicas()
+    num_staffed = spec.min_replicas
     num_records = count_paid_records(spec, num_staffed)
     # Scaling the gas price gives the cost of all records, rounded up only once.
     gas = record_cost(spec, num_records * gas_price, num_staffed=num_staffed)
@@ -82,17 +81,13 @@ def min_verifier_price(spec: JobSpec, gas_price: int, *, hourly_price: int, busy
 
 def count_paid_records(spec: JobSpec, num_staffed: int) -> int:
     """Return how many records pay for all steps, if `num_staffed` replicas work at the planned pace."""
-    if spec.round_kind.merges_updates:
-        # All workers of a mixed job may take the portable class, in which a round has fewer steps.
-        return count_rounds(spec.by_class[-1], num_staffed)
-    return count_records(spec, step_seconds=planned_step_seconds(spec))
+    # All workers of a mixed job may take the portable class, in which a round has fewer steps.
+    return count_rounds(spec.by_class[-1], num_staffed)
 
 
 def count_settling_transactions(spec: JobSpec, num_staffed: int) -> int:
-    """Return how many transactions settle all pay: one for each pay period of a replica, or else for each record."""
-    if spec.round_kind.has_pay_periods:
-        return count_periods(spec.by_class[-1], num_staffed)
-    return count_paid_records(spec, num_staffed)
+    """Return how many transactions settle all pay: one for each pay period of a replica."""
+    return count_periods(spec.by_class[-1], num_staffed)
 
 
 def planned_storage_bytes(spec: JobSpec) -> int:

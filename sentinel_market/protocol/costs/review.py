@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final
 
-from sentinel_market.estimates.workload import Workload
+from sentinel_market.estimates.step_time import Workload
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.costs.storage import checkpoint_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.market import Terms, coordinator_fee
+from sentinel_market.protocol.pay_waits import count_periods
 from sentinel_market.protocol.pool import MAX_BACKERS, Pool
 
 HIGH_RATIO: Final = 4
@@ -26,20 +27,14 @@ HIGH_RATIO: Final = 4
 _NEGLIGIBLE_PARTS: Final = 50
 """A price is never called high if the total overpayment is at most the pool's target divided by this number."""
 _MIN_STEP_SECONDS: Final = 0.25
-_MIN_CHECK_SECONDS: Final = 0.75
-"""A quote pays a verifier at least this long for each update: a quarter of the shortest planned step."""
-_ROUND_SECONDS: Final = 20
-"""The shortest default round of a swarm, with its record."""
+_ROUND_SECONDS: Final = 10
+"""The wait for the record of a tiny model."""
 _EXCHANGE_SECONDS_PER_PARAMETER: Final = 3.5e-7
 """The time to upload 4 bits at 20 Mbit/s, to merge them, and to download and apply the merged update."""
 _RECEIVING_SECONDS_PER_PARAMETER: Final = 6e-9
 """Each replica adds this to a round: a verifier downloads 4 bits at 1 Gbit/s, and adds them to the mean."""
-_UPLOAD_SECONDS_PER_PARAMETER: Final = 1e-7
-"""A single replica uploads at least 2 bits at 20 Mbit/s, while it computes its next step."""
-_SHORT_RUN_STEPS: Final = 50
-"""However little it computes, a single replica has about this many steps by default."""
-_SHORT_RUN_ROUNDS: Final = 12
-"""However little it computes, a swarm has about this many rounds by default."""
+_SHORT_RUN_ROUNDS: Final = 20
+"""However little it computes, a job has about this many rounds by default."""
 _START_STEPS: Final = 10
 """A verifier's first evaluation and its qualifying steps count as this many steps."""
 _DOWNLOAD_SECONDS: Final = 10 * 86_400
@@ -65,7 +60,7 @@ class PriceComparison:
 
 def pool_needs_judges(spec: JobSpec) -> bool:
     """Return whether a pool's job can record false steps. Their pay returns to the backers only by a slash."""
-    return spec.round_kind.has_pay_periods and not spec.audits_every_step
+    return not spec.audits_every_step
 
 
 def compare_prices(
@@ -106,10 +101,9 @@ def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price:
     waiting = _waiting_seconds(spec, min(class_seconds))
     seconds = class_seconds[-1]
     hourly_price = listing.hourly_price
-    # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
-    busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
-    busy_seconds += waiting / spec.min_replicas / 2  # It merges for only a part of the wait.
-    busy_seconds = max(busy_seconds, _MIN_CHECK_SECONDS / spec.training.local_steps)
+    replayed_share = min(1.0, count_periods(spec, terms.replicas) * spec.usual_update_steps / spec.training.steps)
+    busy_seconds = seconds * terms.stages * (1.0 if spec.audits_every_step else replayed_share)
+    busy_seconds += waiting / spec.min_replicas / 2  # A verifier merges for only a part of the wait.
     start_seconds = _START_STEPS * seconds * terms.stages
     return (
         step_price(hourly_price, min(class_seconds) + waiting),
@@ -127,14 +121,9 @@ def _waiting_seconds(spec: JobSpec, compute_seconds: float) -> float:
     training = spec.training
     replicas = spec.parallelism.replicas
     num_trained = spec.model.trained_in_stage(spec.parallelism.stages)
-    if spec.is_swarm:
-        parameter_seconds = _EXCHANGE_SECONDS_PER_PARAMETER + replicas * _RECEIVING_SECONDS_PER_PARAMETER
-        update_wait = _ROUND_SECONDS + num_trained * parameter_seconds
-        short_run_wait = _SHORT_RUN_ROUNDS * replicas * update_wait
-    else:
-        update_wait = max(0.0, num_trained * _UPLOAD_SECONDS_PER_PARAMETER - compute_seconds)
-        short_run_wait = _SHORT_RUN_STEPS * update_wait
-    limit = max(compute_seconds, short_run_wait / training.steps)
+    parameter_seconds = _EXCHANGE_SECONDS_PER_PARAMETER + replicas * _RECEIVING_SECONDS_PER_PARAMETER
+    update_wait = _ROUND_SECONDS + num_trained * parameter_seconds
+    limit = max(compute_seconds, _SHORT_RUN_ROUNDS * replicas * update_wait / training.steps)
     return min(update_wait / training.local_steps, limit)
 
 
@@ -152,8 +141,7 @@ def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
         inner_optimizer=training.optimizer,
         portable=spec.compute_class.is_portable and machine.portable_flops > 0,
     )
-    optimizing = workload.inner_seconds(machine) if training.has_local_steps else workload.optimizer_seconds()
-    return max(_MIN_STEP_SECONDS, workload.compute_seconds(training.batch_size) + optimizing)
+    return max(_MIN_STEP_SECONDS, workload.compute_seconds(training.batch_size) + workload.inner_seconds())
 
 
 def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int, storage_price: int) -> int:

@@ -2,7 +2,7 @@
 
 1. `planner` makes one plan for each compute class, and takes the cheapest. `listings` ranks and checks the machines,
    and `verifiers` finds the candidates for the job's verifier.
-2. `solo` has the defaults of a single replica, `swarm` those of several, and `defaults` the rules that they share.
+2. `job_time` estimates the time of a round, and `traffic` its bytes. `rounds` chooses the local steps and the timeouts.
 3. `pricing` sets the prices, the fees, the stake and the deadline.
 4. `summary` writes the text that the submitter reads.
 

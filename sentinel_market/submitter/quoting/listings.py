@@ -8,26 +8,26 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.estimates.memory import choose_memory_plan
-from sentinel_market.estimates.workload import stored_base_bytes
-from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.estimates.sizes import stored_base_bytes
+from sentinel_market.estimates.step_time import Workload
+from sentinel_market.node.memory import memory_plans
 from sentinel_market.protocol.costs.rates import usual_hourly_price
-from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
+from sentinel_market.protocol.costs.storage import min_update_steps, verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import MAX_AMOUNT, ListedRole, Listing, Machine
+from sentinel_market.protocol.pay_waits import count_rounds
 from sentinel_market.submitter.quoting import pricing
+from sentinel_market.submitter.quoting.job_time import FIXED_STEP_SECONDS, JobWorkload
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.verifiers import is_avoided
 from sentinel_market.train.planning.fitting import find_memory_shortage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
-from sentinel_market.utils.text import format_count, format_gigabytes
-
-W = TypeVar("W", bound=JobWorkload)
+from sentinel_market.utils.text import format_count, format_duration, format_gigabytes
 
 _STANDARD_BATCH_SIZE: Final = 8
 """The batch size of the reference step by which machines are compared."""
@@ -44,7 +44,7 @@ class Ranking:
 
     Attributes:
         needed: How many machines the job needs.
-        num_replicas: The job can use up to `needed * num_replicas` machines, because a swarm need not be full.
+        num_replicas: The job can use up to `needed * num_replicas` machines, because not all slots need a worker.
         obstacles: One obstacle for each machine that was removed from `listings`.
     """
 
@@ -71,7 +71,7 @@ class Ranking:
         raise ConfigError(f"{problem} ({obstacle.reason}: {count}); {obstacle.way_out}")
 
 
-def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkload) -> Ranking:
+def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: Workload) -> Ranking:
     """Put the idle verifiers first, and then the cheap ones. Verifiers of similar cost keep their order of load."""
     costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in verifiers.listings}
     tolerated = _LOAD_TOLERANCE * min(costs.values())
@@ -84,24 +84,40 @@ def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkloa
     return replace(verifiers, listings=ranked)
 
 
-def rank_workers(workers: Ranking, workload: JobWorkload, compute_class: ComputeClass) -> tuple[Ranking, list[Listing]]:
+def rank_workers(workers: Ranking, workload: Workload, compute_class: ComputeClass, verifier: Machine) -> Ranking:
     """Put the idle workers first, and then the cheap ones. Overpriced workers come last.
 
-    Returns:
-        The ranking, and the workers with a plausible price, cheapest first. Only plausible prices count for the median,
-        so that false listings cannot move the median at will.
+    Args:
+        verifier: The measure of a usual cost. Verifiers are admitted, whereas anybody can list a false worker.
     """
-    costs = {
-        item: _standard_cost(on_worker(workload, item, compute_class), item.machine, item.hourly_price)
-        for item in workers.listings
+
+    def cost(worker: Listing) -> float:
+        # A worker that lacks the job's main class takes the portable class.
+        is_portable = workload.portable or compute_class not in worker.machine.classes
+        return _standard_cost(replace(workload, portable=is_portable), worker.machine, worker.hourly_price)
+
+    usual_price = usual_hourly_price(flops=verifier.half_flops)
+    limit = _PLAUSIBLE_FACTOR * _standard_cost(workload, verifier, usual_price)
+    return replace(
+        workers, listings=sorted(workers.listings, key=lambda item: (cost(item) > limit, item.is_busy, cost(item)))
+    )
+
+
+def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass, num_skipped: int) -> Machine:
+    """Return the machine that computes most slowly in a class, with the slowest link and disk of all these machines.
+
+    Args:
+        num_skipped: How many of the worst values of each figure are ignored.
+    """
+    machines = [listing.machine for listing in listings]
+    slowest = sorted(machines, key=lambda machine: machine.class_flops(compute_class))[num_skipped]
+    worst = {
+        "uplink": sorted(machine.uplink for machine in machines)[num_skipped],
+        "max_downlink": sorted(machine.downlink for machine in machines)[num_skipped],
+        "round_trip_ms": sorted((machine.round_trip_ms for machine in machines), reverse=True)[num_skipped],
+        "disk_speed": sorted(machine.disk_speed for machine in machines)[num_skipped],
     }
-    usual_price = usual_hourly_price(flops=workload.verifier.half_flops)
-    limit = _PLAUSIBLE_FACTOR * _standard_cost(workload, workload.verifier, usual_price)
-    by_cost = sorted(workers.listings, key=lambda item: costs[item])
-    min_hourly_price = usual_hourly_price(flops=0) // _PLAUSIBLE_FACTOR
-    plausible = [item for item in by_cost if costs[item] <= limit and item.hourly_price >= min_hourly_price]
-    ranked = sorted(by_cost, key=lambda item: (costs[item] > limit, item.is_busy))
-    return replace(workers, listings=ranked), plausible
+    return slowest.model_copy(update=worst)
 
 
 def as_worker(verifier: Listing) -> Listing:
@@ -111,17 +127,12 @@ def as_worker(verifier: Listing) -> Listing:
     return verifier.model_copy(update={"role": "worker", "machine": machine, "has_default_price": True, **terms})
 
 
-def on_worker(workload: W, worker: Listing, compute_class: ComputeClass) -> W:
-    """Return the workload on a worker's machine. A worker that lacks the job's main class takes the portable class."""
-    is_portable = workload.portable or compute_class not in worker.machine.classes
-    return replace(workload, hardware=worker.machine, portable=is_portable)
-
-
-def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -> float:
+def _standard_cost(workload: Workload, machine: Machine, hourly_price: int) -> float:
     """Return a machine's hourly price times its seconds for a standard step. It only serves to compare machines."""
-    seconds = replace(workload, hardware=machine).step_seconds(_STANDARD_BATCH_SIZE, bits=2)
+    seconds = replace(workload, hardware=machine).compute_seconds(_STANDARD_BATCH_SIZE) + FIXED_STEP_SECONDS
+    seconds += workload.num_trained / machine.uplink  # A short round uploads about one bit per weight and step.
     # The submitter's waiting is priced like a rented CPU, so that a very slow machine ranks low even if it is free.
-    return (hourly_price + usual_hourly_price(flops=0)) * max(machines.MIN_STEP_SECONDS, seconds)
+    return (hourly_price + usual_hourly_price(flops=0)) * seconds
 
 
 def find_exclusion(request: JobRequest, listing: Listing, classes: Sequence[ComputeClass]) -> Obstacle | None:
@@ -143,49 +154,100 @@ def find_exclusion(request: JobRequest, listing: Listing, classes: Sequence[Comp
     return None
 
 
-def find_worker_misfit(spec: JobSpec, listing: Listing, market: MarketState) -> Obstacle | None:
-    """Return an obstacle if a worker lacks the resources or the speed for a job."""
-    spec = listing.machine.choose_class(spec)
-    disk_bytes = worker_disk_bytes(spec) if spec.is_swarm else 0  # A listing's disk limits only a swarm's files.
-    shortage = _find_shortage(spec, listing, stages=spec.parallelism.stages, disk_bytes=disk_bytes)
-    if shortage:
-        return shortage
-    if not machines.is_fast_enough(spec, listing.machine):
-        return Obstacle("too slow", "use a longer --step-seconds")
-    workload = machines.workload_on(spec, listing.machine)
-    return machines.find_missed_round(workload, spec, grace_period=market.grace_period)
+def find_missed_round(spec: JobSpec, workload: JobWorkload, *, grace_period: int) -> Obstacle | None:
+    """Return an obstacle if the workload's worker could miss the job's rounds, or the last record of a closed job.
+
+    A closed job waits for updates during half of the grace period. A worker then stops after its current step.
+    """
+    rounds = spec.rounds
+    seconds = workload.update_seconds(1)
+    if seconds + max(seconds, rounds.record_seconds) > grace_period:
+        reason = f"too slow to finish a round within the network's grace period of {format_duration(grace_period)}"
+        smaller = "use fewer --bits or --replicas, a smaller --batch-size or a smaller model"
+        return Obstacle(reason, f"{smaller}, or a network with more --grace-minutes")
+    if workload.count_steps_within(rounds.seconds) < min_update_steps(workload.worker.choose_class(spec)):
+        reason = f"too slow for rounds of {rounds.seconds} s"
+        return Obstacle(reason, "use a longer --round-seconds, fewer --bits, or a smaller --batch-size")
+    return None
 
 
 def find_worker_obstacle(request: JobRequest, plan: JobPlan, listing: Listing, *, stake: int) -> Obstacle | None:
     """Return an obstacle if a worker could not train a planned job, or would not accept its terms."""
-    misfit = find_worker_misfit(plan.spec, listing, request.market)
-    if misfit:
-        return misfit
     if stake > listing.max_stake:
         return Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "use a lower --stake")
-    return pricing.find_price_excess(request.options, "price", pricing.worker_price(plan.spec, [listing]))
+    spec = listing.machine.choose_class(plan.spec)
+    workload = plan.workload.on_worker(plan.spec, listing.machine)
+    return (
+        _find_shortage(spec, listing, stages=spec.parallelism.stages, disk_bytes=worker_disk_bytes(spec))
+        or _find_timeout(spec, workload)
+        or find_missed_round(plan.spec, workload, grace_period=request.market.grace_period)
+        or pricing.find_price_excess(request.options, "price", pricing.worker_price(plan.spec, plan.workload, listing))
+    )
+
+
+def _find_timeout(spec: JobSpec, workload: JobWorkload) -> Obstacle | None:
+    """Return an obstacle unless a worker needs at most half of a step's time limit, and catches up in time."""
+    rounds = spec.rounds
+    if 2 * workload.step_seconds > rounds.step_seconds:
+        return Obstacle("too slow for a step's time limit", "use a longer --step-seconds")
+    num_rounds = min(spec.checkpoint_rounds, count_rounds(spec, spec.min_replicas))
+    if workload.catch_up_seconds(num_rounds) > spec.update_seconds + rounds.timeout_seconds:
+        return Obstacle("too slow to catch up with the job", "use fewer --checkpoint-steps, or a smaller model")
+    return None
 
 
 def find_verifier_obstacle(request: JobRequest, plan: JobPlan) -> Obstacle | None:
     """Return an obstacle if a plan's verifier could not check the job, or would not accept its terms."""
+    delays = (
+        _find_delay(in_class, replace(plan.workload, spec=in_class), request.market) for in_class in plan.spec.by_class
+    )
     return (
         _find_shortage(plan.spec, plan.verifier, stages=1, disk_bytes=verifier_disk_bytes(plan.spec))
-        or machines.find_verifier_delay(plan.spec, plan.verifier.machine)
+        or next(filter(None, delays), None)
         or pricing.find_price_excess(request.options, "verifier_price", pricing.verifier_price(plan, request.market))
     )
 
 
-def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: int = 0) -> Obstacle | None:
+def _find_delay(spec: JobSpec, workload: JobWorkload, market: MarketState) -> Obstacle | None:
+    """Return an obstacle if a task of the verifier takes so long that workers would leave, or lose a round's pay."""
+    link = f"at {workload.verifier.uplink / 1e6:.4g} Mbit/s"
+    record_seconds = workload.record_seconds(spec.parallelism.replicas)
+    if record_seconds > min(spec.max_wait_seconds, market.grace_period):
+        return Obstacle(
+            f"too slow, with {format_duration(record_seconds)} to download and merge a round {link}",
+            "use fewer --replicas or --bits, a smaller model, or a network with more --grace-minutes",
+        )
+    tasks = [
+        (
+            spec.training.local_steps * workload.replay_seconds,
+            "for an audit",
+            "use a smaller --batch-size or --seq-len, fewer --local-steps, or a smaller model",
+        ),
+        (workload.evaluation_seconds, "for a validation loss", "use fewer --eval-sequences, or --validation 0"),
+        (
+            workload.checkpoint_seconds,
+            f"for the upload of a checkpoint {link}",
+            "use a lower --lora-rank" if spec.model.is_lora else "use --method lora, or a smaller model",
+        ),
+    ]
+    for seconds, task, way_out in tasks:
+        if seconds > spec.max_wait_seconds:
+            return Obstacle(f"too slow, with {format_duration(seconds)} {task}", way_out)
+    return None
+
+
+def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: int) -> Obstacle | None:
     """Check the disk and the memory. The disk holds `disk_bytes`, and 1 / `stages` of the model."""
-    way_out = "use a smaller model, or LoRA with --quantization nf4"
-    if disk_bytes:
-        smaller = "fewer --replicas or --bits" if listing.role == "verifier" else "a smaller model"
-        way_out = f"use {smaller}, or ask a {listing.role}'s owner for a higher --max-disk-gb"
-    if spec.model.is_on_hub:  # A model in a folder is never downloaded.
-        disk_bytes += stored_base_bytes(spec.model, stages)
+    # A model in a folder is never downloaded.
+    base_bytes = stored_base_bytes(spec.model, stages) if spec.model.is_on_hub else 0
+    smaller = "fewer --replicas or --bits" if listing.role == "verifier" else "a smaller model"
+    if base_bytes > disk_bytes:
+        smaller = "a smaller model, or LoRA with --quantization nf4"
+    way_out = f"use {smaller}, or ask a {listing.role}'s owner for a higher --max-disk-gb"
+    disk_bytes += base_bytes
     if disk_bytes > listing.machine.disk_bytes:
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
-    smallest = choose_memory_plan(machines.memory_plans(spec, listing.machine, listing.role))
+    smallest = choose_memory_plan(memory_plans(spec, listing.machine, listing.role))
     shortage = find_memory_shortage(spec, smallest, listing.machine)
     if shortage and listing.role == "worker":
         return Obstacle(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")

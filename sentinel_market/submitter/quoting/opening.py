@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.estimates.memory import choose_memory_plan
-from sentinel_market.node.estimates.machines import worker_seconds
-from sentinel_market.node.estimates.memory import list_memory_plans
-from sentinel_market.node.estimates.traffic import estimate_traffic
+from sentinel_market.node.memory import list_memory_plans
 from sentinel_market.protocol.costs.review import choose_min_pledge
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.market import Job, Terms
@@ -21,15 +19,17 @@ from sentinel_market.protocol.pool import (
     Proposal,
     WorkerEstimate,
 )
+from sentinel_market.submitter.quoting.job_time import worker_seconds
 from sentinel_market.submitter.quoting.pricing import total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.submitter.quoting.traffic import DAY_SECONDS, estimate_traffic
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import decode_text, format_duration
 
-_UNIT_SECONDS: Final = {"d": 86_400, "h": 3600, "m": 60}
+_UNIT_SECONDS: Final = {"d": DAY_SECONDS, "h": 3600, "m": 60}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,15 +96,15 @@ def estimate_worker(plan: JobPlan) -> WorkerEstimate:
     in_class = spec.by_class[-1]  # The portable class of a mixed job needs more memory than the native one.
     plans = list_memory_plans(in_class, on_gpu=in_class.compute_class.kind != "cpu", is_verifier=False)
     smallest = choose_memory_plan(plans)
-    traffic = estimate_traffic(spec, plan.workload).worker
-    days = max(1.0, plan.seconds / _UNIT_SECONDS["d"])
+    traffic = estimate_traffic(spec).worker
+    days = max(1.0, plan.seconds / DAY_SECONDS)
     return WorkerEstimate(
         gpu_bytes=smallest.device_bytes,
         host_bytes=smallest.host_bytes,
         daily_down=round(traffic.down / days),
         daily_up=round(traffic.up / days),
         device=machine.device,
-        step_ms=round(1000 * worker_seconds(spec, machine)),
+        step_ms=round(1000 * worker_seconds(spec, plan.workload.on_worker(spec, machine))),
     )
 
 

@@ -14,21 +14,19 @@ from typing import Final
 
 from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
 from sentinel_market.engine.stages.checks import require_portable
-from sentinel_market.node.estimates.judges import require_judges
-from sentinel_market.node.estimates.machines import job_workload, with_kept_layers, workload_on
-from sentinel_market.node.estimates.swarm import SwarmWorkload
-from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
-from sentinel_market.protocol.costs.review import pool_needs_judges
+from sentinel_market.estimates.step_time import Workload
+from sentinel_market.node.judges import require_judges
 from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.job import JobSpec, PortableSection, min_portable_steps
-from sentinel_market.protocol.listing import ListedRole, Listing, Machine
-from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting import listings, pricing, solo, swarm
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import ListedRole, Listing
+from sentinel_market.submitter.quoting import listings, pricing, rounds
+from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.listings import Ranking
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.verifiers import is_avoided, list_eligible_verifiers
 from sentinel_market.train.options import given_or
 from sentinel_market.train.planning.fitting import draft_specs, draft_workload
+from sentinel_market.train.planning.hyperparameters import plan_training
 from sentinel_market.utils.errors import ConfigError, SpecError
 from sentinel_market.utils.text import format_duration
 
@@ -46,7 +44,7 @@ It is compared with the fastest plan that has at least as many workers.
 def plan_job(request: JobRequest) -> JobPlan:
     """Return the best plan for the machines that are online.
 
-    A swarm's workers may come weeks later. So if too few are online to fill a swarm, and no plan suits them, the
+    The workers of several replicas may come weeks later. So if too few are online, and no plan suits them, the
     job is planned for stand-in workers: the verifiers' machines, on a home link and at the usual price.
 
     Raises:
@@ -67,8 +65,8 @@ def plan_job(request: JobRequest) -> JobPlan:
 def _choose_plan(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
 
-    A swarm of one stage with local steps also gets a mixed plan for each native class that a worker has. Such a plan
-    comes first, because it excludes no GPU, and lets each GPU train in its fastest class.
+    Several replicas of one stage also get a mixed plan for each native class that a worker has. Such a plan comes
+    first, because it excludes no GPU, and lets each GPU train in its fastest class.
     """
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
     pricing.parse_allowed_workers(request.options)
@@ -83,27 +81,25 @@ def _choose_plan(request: JobRequest) -> JobPlan:
             refusals.append(refusal)
     if not plans:
         raise refusals[0]
-    if any(plan.spec.training.has_local_steps and plan.spec.parallelism.stages == 1 for plan in plans):
+    if request.options.replicas > 1 and given_or(request.options.stages, 1) == 1:
         staffed = _collect_classes(request.market.list_online("worker"))
         for main, second in product(classes, classes):
             if second.is_portable and not main.is_portable and main in staffed:
-                # The draft may have no local steps, or too few judges may have one of its classes.
-                with suppress(SpecError, ConfigError):
+                with suppress(SpecError, ConfigError):  # Too few judges may have one of its classes.
                     plans.append(_plan_in_classes(request, [main, second], verifiers))
 
     return min(plans, key=partial(_list_drawbacks, request, plans))
 
 
 def _list_drawbacks(request: JobRequest, plans: Sequence[JobPlan], plan: JobPlan) -> tuple[int, ...]:
-    """Return a plan's sort key, in which speed, a good verifier, two classes and a full swarm outweigh the cost."""
+    """Return a plan's sort key, in which speed, a good verifier, two classes and filled slots outweigh the cost."""
     terms = pricing.plan_terms(plan, request.options, request.market)
-    # A swarm's time is estimated for all its replicas, so a plan with fewer workers only seems to be faster.
+    # A job's time is estimated for all its replicas, so a plan with fewer workers only seems to be faster.
     fastest_seconds = min(other.seconds for other in plans if len(other.workers) >= len(plan.workers))
     is_slow = plan.seconds > max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * fastest_seconds)
     has_avoided_verifier = is_avoided(request, terms.verifier)
     is_mixed_and_fast = plan.spec.portable is not None and plan.seconds <= _MIXED_SLOWDOWN * fastest_seconds
-    price = pricing.worker_price(plan.spec, plan.workers)
-    cost = pricing.total_cost(terms, price, request.market.fee_bps)
+    cost = pricing.total_cost(terms, terms.price, request.market.fee_bps)
     return is_slow, has_avoided_verifier, plan.verifier.is_busy, not is_mixed_and_fast, -len(plan.workers), cost
 
 
@@ -138,11 +134,8 @@ def _require_capable_class(request: JobRequest, compute_class: ComputeClass) -> 
         require_portable(request.model)
     if compute_class.needs_fp32 and request.options.precision == "bf16":
         raise ConfigError(f"the compute class {compute_class} has no bf16; use --precision fp32")
-    if compute_class.tensor_parallel > 1:
-        if not request.model.is_lora:
-            raise ConfigError(f"the compute class {compute_class} trains only adapters; use --method lora")
-        if given_or(request.options.local_steps, 1) > 1:
-            raise ConfigError(f"the compute class {compute_class} takes no local steps; use --local-steps 1")
+    if compute_class.tensor_parallel > 1 and not request.model.is_lora:
+        raise ConfigError(f"the compute class {compute_class} trains only adapters; use --method lora")
 
 
 def _plan_in_classes(request: JobRequest, classes: Sequence[ComputeClass], eligible: Sequence[Listing]) -> JobPlan:
@@ -162,11 +155,11 @@ def _plan_in_classes(request: JobRequest, classes: Sequence[ComputeClass], eligi
     verifiers = collect("verifier", eligible, needed=1)
     workers = collect("worker", request.market.list_online("worker"), given_or(options.stages, 1))
     workers = replace(workers, num_replicas=options.replicas)
-    # Compare costs with a verifier's machine. Verifiers are admitted, whereas anybody can list a false worker.
-    workload = _make_workload(request, classes[0], verifiers.take()[0].machine)
+    [reference] = verifiers.take()
+    workload = draft_workload(request, classes[0], reference.machine)
     verifiers = listings.rank_verifiers(request, verifiers, workload)
-    workers, plausible = listings.rank_workers(workers, workload, classes[0])
-    staff = partial(_staff, request, classes, verifiers=verifiers, plausible=plausible)
+    workers = listings.rank_workers(workers, workload, classes[0], reference.machine)
+    staff = partial(_staff, request, classes, verifiers)
     try:
         return staff(workers)
     except ConfigError:
@@ -178,19 +171,11 @@ def _plan_in_classes(request: JobRequest, classes: Sequence[ComputeClass], eligi
         raise
 
 
-def _staff(
-    request: JobRequest,
-    classes: Sequence[ComputeClass],
-    workers: Ranking,
-    *,
-    verifiers: Ranking,
-    plausible: Sequence[Listing],
-) -> JobPlan:
+def _staff(request: JobRequest, classes: Sequence[ComputeClass], verifiers: Ranking, workers: Ranking) -> JobPlan:
     """Plan for the best machines. If a machine cannot take the job, the next takes its place. Raises ConfigError."""
     while True:
         [verifier] = verifiers.take()
-        plans = _draft_plans(request, classes, verifier=verifier, workers=workers.take(), plausible=plausible)
-        for plan in plans:
+        for plan in _draft_plans(request, classes, verifier, workers.take()):
             verifier_obstacle = listings.find_verifier_obstacle(request, plan)
             stake = pricing.choose_stake(plan, request.options, request.market)
             unfit_workers = {
@@ -215,11 +200,11 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     if obstacle:
         raise ConfigError("; ".join(obstacle))
     terms = pricing.plan_terms(plan, request.options, market)
-    if request.options.crowdfund and pool_needs_judges(spec):
+    if request.options.crowdfund and not spec.audits_every_step:
         require_judges(spec, market.describe_court(spec), terms.verifier)
     duration = pricing.default_duration(plan)
     max_duration = market.bounds.max_duration
-    if spec.training.has_local_steps and request.options.deadline_hours is None and duration > max_duration:
+    if request.options.deadline_hours is None and duration > max_duration:
         raise ConfigError(
             f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline of "
             f"{format_duration(duration)}, and this network allows {format_duration(max_duration)}; use more "
@@ -227,97 +212,58 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
         )
 
 
-def _plans_swarm(options: Options, compute_class: ComputeClass) -> bool:
-    """Return whether the job becomes a swarm. A pipeline does by default, because only local steps have strikes."""
-    is_default_pipeline = (
-        given_or(options.stages, 1) > 1 and options.local_steps is None and options.round_steps is None
-    )
-    return options.is_swarm or (is_default_pipeline and compute_class.tensor_parallel == 1)
-
-
-def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Machine) -> JobWorkload:
-    """Return the workload before a job file exists, with this machine as the worker and as the verifier."""
-    options = request.options
-    workload_type = SwarmWorkload if _plans_swarm(options, compute_class) else JobWorkload
-    workload = draft_workload(request, compute_class, machine)
-    return workload_type(
-        **vars(workload), verifier=machine, chain_seconds=request.market.chain_seconds, is_pool=bool(options.crowdfund)
-    )
-
-
 def _draft_plans(
-    request: JobRequest,
-    classes: Sequence[ComputeClass],
-    *,
-    verifier: Listing,
-    workers: tuple[Listing, ...],
-    plausible: Sequence[Listing],
+    request: JobRequest, classes: Sequence[ComputeClass], verifier: Listing, workers: tuple[Listing, ...]
 ) -> Iterator[JobPlan]:
     """Yield plans for these machines, with ever smaller microbatches.
 
     A mixed job gets the settings that it would have if all its workers had the native class.
     """
+    options = request.options
     compute_class = classes[0]
-    # A single replica waits for its slowest worker, whereas a swarm is planned for its median worker.
-    num_skipped = (len(workers) - 1) // 2 if request.options.replicas > 1 else 0
-    worker = slowest_machine(workers, compute_class, num_skipped)
-    # This workload decides the size of a microbatch.
-    sizing_workload = replace(_make_workload(request, compute_class, worker), verifier=verifier.machine)
-    is_swarm = _plans_swarm(request.options, compute_class)
-    if is_swarm:  # A microbatch must also keep the fastest GPU busy, so skip all slower workers.
-        sizing_workload = replace(
-            sizing_workload, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1)
-        )
-        # The portable class launches more kernels for a microbatch.
-        sizing_workload = replace(sizing_workload, portable=classes[-1].is_portable)
-    if is_swarm:
-        write_spec = partial(swarm.write_spec, request, compute_class)
-    else:
-        write_spec = partial(solo.write_spec, request, compute_class)
+    # A single replica waits for its slowest worker, whereas several are planned for their median worker.
+    worker = listings.slowest_machine(workers, compute_class, (len(workers) - 1) // 2 if options.replicas > 1 else 0)
 
-    def fit(spec: TrainSpec) -> JobWorkload:
-        workload = job_workload(spec, worker, verifier.machine)
-        size = spec.training.batch_size
-        seconds = [listings.on_worker(workload, item, compute_class).compute_seconds(size) for item in workers]
-        paces = tuple(workload.compute_seconds(size) / own for own in seconds)
-        return replace(
-            workload, chain_seconds=sizing_workload.chain_seconds, is_pool=sizing_workload.is_pool, paces=paces
+    def on_machines(spec: TrainSpec) -> JobWorkload:
+        return JobWorkload(
+            spec=spec,
+            worker=worker,
+            verifier=verifier.machine,
+            chain_seconds=request.market.chain_seconds,
+            is_pool=bool(options.crowdfund),
         )
 
-    for draft in draft_specs(sizing_workload, request.options, write=write_spec, fit=fit):
-        add_rounds = swarm.add_rounds if is_swarm else solo.add_rounds
-        spec = add_rounds(fit(draft), draft, request.options)
-        if len(classes) > 1:
-            spec = _add_portable_class(spec, classes[1], verifier.machine)
+    def write(workload: Workload) -> JobSpec:
+        workload = replace(workload, local_steps=options.local_steps or 1)
+        speed = min(1, replace(workload, hardware=verifier.machine).flops() / workload.flops())
+        training = plan_training(workload, request.shape, options, evaluation_speed=speed)
+        spec = rounds.write_job(request, on_machines(request.to_spec(training, workload.parallelism, compute_class)))
+        # A pool's workers come later, and may have less memory than those that are online now.
+        if options.crowdfund and options.batch_size is None:
+            batch_size = rounds.find_home_batch_size(spec)
+            if 0 < batch_size < min(training.batch_size, workload.max_batch_size):
+                return write(replace(workload, max_batch_size=batch_size))
+        return spec
+
+    # A microbatch must keep the fastest GPU busy, also in the portable class, which launches more kernels.
+    fastest = listings.slowest_machine(workers, compute_class, num_skipped=len(workers) - 1)
+    sizing = replace(draft_workload(request, compute_class, fastest), portable=classes[-1].is_portable)
+    for draft in draft_specs(sizing, options, write=write, fit=lambda spec: on_machines(spec).stepping):
+        spec = rounds.add_portable_class(draft, classes[1], on_machines(draft)) if len(classes) > 1 else draft
         spec = spec.checked()
-        able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.market))
-        lower_median = (len(able) - 1) // 2
-        upper_median = len(able) // 2  # The two differ for an even number of workers.
-        medians = able[lower_median : upper_median + 1]
-        max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
-        workload = replace(with_kept_layers(spec, fit(spec)), max_steps=max_steps)
-        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifier=verifier, median_workers=medians)
-        if is_swarm:
-            plan = swarm.without_outliers(request, plan)
-        yield plan
+        yield _make_plan(request, spec, on_machines(spec.by_class[0]), verifier, workers)
 
 
-def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine) -> JobSpec:
-    """Return a mixed job, in which a verifier replays a portable update about as quickly as a native one.
+def _make_plan(
+    request: JobRequest, spec: JobSpec, workload: JobWorkload, verifier: Listing, workers: tuple[Listing, ...]
+) -> JobPlan:
+    """Return the plan without the workers that would miss its rounds, or would refuse its price.
 
-    The replay of a portable update may always take half a round, even if a native update takes less.
+    The job is not planned again without them, because that would raise the median, and leave out ever more workers.
     """
-    local_steps = spec.training.local_steps
-
-    def with_steps(steps: int) -> JobSpec:
-        return replace(spec, portable=PortableSection(compute_class=portable, local_steps=steps))
-
-    def list_audit_seconds(job: JobSpec) -> list[float]:
-        return [workload_on(item, verifier).update_audit_seconds(item.training) for item in job.by_class]
-
-    native_seconds, portable_seconds = list_audit_seconds(with_steps(local_steps))
-    allowed_seconds = max(native_seconds, spec.rounds.seconds / 2)
-    # A judge also replays the qualifying step, so one step is added before scaling, and subtracted afterwards.
-    steps = int((local_steps + 1) * allowed_seconds / portable_seconds) - 1
-    job = with_steps(max(min_portable_steps(local_steps), min(steps, local_steps)))
-    return replace(job, rounds=replace(job.rounds, audit_seconds=int(max(list_audit_seconds(job)))))
+    misses = partial(listings.find_missed_round, spec, grace_period=request.market.grace_period)
+    punctual = tuple(item for item in workers if not misses(workload.on_worker(spec, item.machine)))
+    if len(punctual) >= spec.parallelism.stages:  # Otherwise the planner's own checks name the obstacle.
+        workers = punctual
+    workers, asked_price = pricing.choose_workers(spec, workload, workers)
+    return JobPlan(workload=workload, spec=spec, workers=workers, verifier=verifier, asked_price=asked_price)

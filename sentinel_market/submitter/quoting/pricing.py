@@ -1,6 +1,7 @@
 """Sets the terms of a job: its prices, fees, stake, verifier and deadline. All functions are pure.
 
-All workers of a job get one price for a step, which comes from the listings. Amounts are in base units.
+All workers of a job get one price for a step: the step's time, which follows from its FLOPs, times the listed price
+of an hour, and a quarter more. The verifier's price follows in the same way from its work. Amounts are in base units.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from dataclasses import replace
 from typing import Final
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS
-from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_records, record_cost
 from sentinel_market.protocol.job import JobSpec
@@ -20,18 +20,20 @@ from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.cost import Cost, split_cost
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting import job_time
+from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.request import JobPlan, MarketState
+from sentinel_market.submitter.quoting.traffic import DAY_SECONDS
 from sentinel_market.train.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
 
 _BPS: Final = 10_000
 _HOUR: Final = 3600
-_DAY: Final = 24 * _HOUR
 _PRICE_MARGIN: Final = 1.25
-"""A job of one class pays this many times what its workers ask, since later workers differ and the price is fixed."""
+"""A job pays this many times what is asked, since its times are estimates, and later workers differ."""
 _DEADLINE_MARGIN: Final = 1.5
-"""With local steps, the default deadline is this many times the job's time with `min_replicas` workers."""
+"""The default deadline is this many times the job's time with `min_replicas` workers."""
 _POSTING_SECONDS: Final = 600
 """The storage fee pays for this much more time, because the chain's clock is read before the job is posted."""
 
@@ -44,7 +46,7 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     """
     spec = plan.spec
     max_duration = market.bounds.max_duration
-    usual_duration = min(max_duration, max(_DAY, default_duration(plan)))
+    usual_duration = min(max_duration, max(DAY_SECONDS, default_duration(plan)))
     if options.deadline_hours is None:
         duration = math.ceil(usual_duration)
     else:
@@ -73,54 +75,49 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
 
 def default_duration(plan: JobPlan) -> float:
     """Return the default seconds from the posting to the deadline, which may exceed what the network allows."""
-    if plan.spec.training.has_local_steps:
-        return _DEADLINE_MARGIN * plan.longest_seconds
-    wait_for_data = _DAY if plan.spec.data.shards else 0
-    return 10 * plan.seconds + wait_for_data
+    return _DEADLINE_MARGIN * plan.longest_seconds
 
 
-def worker_price(spec: JobSpec, workers: Sequence[Listing]) -> int:
-    """Return the price of a step that suits all these workers: what they ask, and at least what they accept."""
-    prices = [asked_price(spec, worker) for worker in workers]
-    if spec.portable is not None:  # In a job of one class, a worker always accepts what it asks.
-        prices += [accepted_price(spec, worker) for worker in workers]
-    return max(prices, default=0)
+def choose_workers(spec: JobSpec, workload: JobWorkload, workers: Sequence[Listing]) -> tuple[tuple[Listing, ...], int]:
+    """Return the workers that would accept the default price, and the price that their median asks for a step.
+
+    One expensive listing must not raise the price of every slot, but the price always suits one whole replica.
+    """
+    prices = sorted(worker_price(spec, workload, worker) for worker in workers)
+    asked = prices[max(len(prices) // 2, spec.parallelism.stages - 1)]
+    offered = _offer_price(spec, workload, asked)
+    return tuple(worker for worker in workers if accepted_price(spec, workload, worker) <= offered), asked
 
 
-def asked_price(spec: JobSpec, worker: Listing) -> int:
-    """Return what a worker asks for a step. In a mixed job that is the native price, even if it lacks that class."""
-    seconds = machines.worker_seconds(spec.by_class[0], worker.machine)
-    return rates.step_price(worker.hourly_price, seconds)
+def worker_price(spec: JobSpec, workload: JobWorkload, worker: Listing) -> int:
+    """Return what a worker asks for a step. In a mixed job that is the native price, or the least that it accepts."""
+    seconds = job_time.worker_seconds(spec, replace(workload, worker=worker.machine))
+    return max(rates.step_price(worker.hourly_price, seconds), accepted_price(spec, workload, worker))
 
 
-def accepted_price(spec: JobSpec, worker: Listing) -> int:
-    """Return the lowest price of a step at which a worker claims a slot, in the class in which it would compute."""
+def accepted_price(spec: JobSpec, workload: JobWorkload, worker: Listing) -> int:
+    """Return the lowest price of a step at which a worker stays in a job, in the class in which it would compute."""
     hourly = rates.lowest_hourly_price(worker.hourly_price, is_default=worker.has_default_price)
-    return rates.step_price(hourly, machines.worker_seconds(spec, worker.machine))
+    return rates.step_price(hourly, job_time.worker_seconds(spec, workload.on_worker(spec, worker.machine)))
 
 
-def newcomer_price(plan: JobPlan) -> int:
-    """Return a price that suits a later worker with the median machine, the default pay and the job's slowest class."""
-    machine = plan.workload.worker
-    seconds = [machines.worker_seconds(in_class, machine) for in_class in plan.spec.by_class]
-    asked = rates.usual_hourly_price(flops=machine.half_flops)
-    accepted = rates.lowest_hourly_price(asked, is_default=True)
-    return max(rates.step_price(asked, seconds[0]), rates.step_price(accepted, seconds[-1]))
+def _offer_price(spec: JobSpec, workload: JobWorkload, asked: int) -> int:
+    """Return the default price of a step. Cheap listings never push it below the usual price, as they may be false."""
+    hourly = rates.usual_hourly_price(flops=workload.worker.half_flops)
+    return int(_PRICE_MARGIN * max(asked, rates.step_price(hourly, job_time.worker_seconds(spec, workload))))
 
 
 def verifier_price(plan: JobPlan, market: MarketState) -> int:
-    """Return the price of a step that the plan's verifier asks, by the same functions as the verifier."""
-    verifier = plan.verifier
-    seconds = machines.verifier_seconds(plan.spec, verifier.machine)
-    return fees.min_verifier_price(
-        plan.spec, market.gas_price, hourly_price=verifier.hourly_price, busy_seconds=seconds
-    )
+    """Return the verifier's price of a step: its share of the replays, merges and evaluations, and of their gas."""
+    seconds = _PRICE_MARGIN * job_time.verifier_seconds(plan.spec, plan.workload) / plan.spec.training.steps
+    hourly = plan.verifier.hourly_price
+    return fees.min_verifier_price(plan.spec, market.gas_price, hourly_price=hourly, busy_seconds=seconds)
 
 
 def _start_fee(plan: JobPlan, market: MarketState) -> int:
-    verifier = plan.verifier
-    seconds = machines.verifier_start_seconds(plan.spec, verifier.machine)
-    return fees.min_start_fee(plan.spec, market.gas_price, hourly_price=verifier.hourly_price, start_seconds=seconds)
+    seconds = job_time.start_seconds(plan.spec, plan.workload)
+    hourly = plan.verifier.hourly_price
+    return fees.min_start_fee(plan.spec, market.gas_price, hourly_price=hourly, start_seconds=seconds)
 
 
 def find_price_excess(options: Options, name: str, price: int) -> Obstacle | None:
@@ -136,16 +133,8 @@ def _choose_price(plan: JobPlan, options: Options, market: MarketState) -> int:
     given = _parse_amount_option(options, "price")
     if given is not None:
         return given
-    spec = plan.spec
-    asked = worker_price(spec, plan.workers)
-    if spec.is_swarm:
-        price = max(asked, newcomer_price(plan))
-        if spec.portable is None:
-            price = int(_PRICE_MARGIN * price)
-    else:
-        # The price also suits the median worker, or one cheap listing that never claims could stall every job.
-        price = max(int(_PRICE_MARGIN * asked), worker_price(spec, plan.median_workers))
-    return max(1, asked, min(price, market.bounds.max_price))
+    offered = _offer_price(plan.spec, plan.workload, plan.asked_price)
+    return max(1, plan.asked_price, min(offered, market.bounds.max_price))
 
 
 def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
@@ -191,19 +180,14 @@ def _max_stake(terms: Terms, market: MarketState) -> int:
 
 
 def choose_stake(plan: JobPlan, options: Options, market: MarketState) -> int:
-    """Return the stake of a slot. By default it is the slot's pay, within the network's bounds.
+    """Return the stake of a slot. By default it is a day's pay of its replica, and at most the slot's whole pay.
 
-    In a swarm, the default is at most a day's pay. Held pay deters false steps there, so stake only deters sabotage.
-    With local steps it is a day's pay of all stages, because one false stage can burn the pay of its whole replica.
+    Held pay deters false steps, so stake only deters sabotage. One false stage can burn the pay of all stages.
     """
     spec = plan.spec
     steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
-    if spec.round_kind.has_pay_periods:
-        price = _choose_price(plan, options, market)
-        steps = min(steps, math.ceil(spec.num_replayed_stages * steps * _DAY / plan.seconds))
-    else:
-        # The lower median keeps a single false listing from raising the stake.
-        price = worker_price(spec, plan.median_workers[:1] or plan.workers[-1:])
+    price = _choose_price(plan, options, market)
+    steps = min(steps, math.ceil(spec.parallelism.stages * steps * DAY_SECONDS / plan.seconds))
     earnings = price * steps
     return given_or(
         _parse_amount_option(options, "stake"), max(market.min_stake, min(market.bounds.max_stake, earnings))
@@ -215,7 +199,8 @@ def _fit_budget(plan: JobPlan, terms: Terms, options: Options, *, fee_bps: int) 
     budget = _parse_amount_option(options, "budget")
     if budget is None or total_cost(terms, terms.price, fee_bps) <= budget:
         return terms
-    lowest_price = max(1, worker_price(plan.spec, plan.workers)) if options.price is None else terms.price
+    accepted = (accepted_price(plan.spec, plan.workload, worker) for worker in plan.workers)
+    lowest_price = max(1, plan.asked_price, *accepted) if options.price is None else terms.price
     # Solve `total_cost` for the worker's price: take out the fees, and then the verifier's pay.
     pay = (budget - terms.storage_fee) * _BPS // (_BPS + fee_bps)
     price = (pay - total_verifier_pay(terms)) // (terms.steps * terms.stages)

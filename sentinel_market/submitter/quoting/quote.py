@@ -10,18 +10,18 @@ from typing import Any, Final
 
 from sentinel_market.engine.models.hub import hub_restriction
 from sentinel_market.engine.values.tensors import digest_tensors
-from sentinel_market.estimates.workload import download_bytes
-from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.pay_waits import replay_seconds
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
+from sentinel_market.submitter.quoting.job_time import JobWorkload, start_seconds
 from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_ended
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.submitter.quoting.summary import describe_job
+from sentinel_market.submitter.quoting.summary import computing_share, describe_job
 from sentinel_market.submitter.tokenizer import pack_tokenizer
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.hyperparameters import check_precision
@@ -31,8 +31,9 @@ from sentinel_market.train.planning.summary import summarize
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
-_STARTUP_SECONDS: Final = 30
 _MIN_COMPUTING_SHARE: Final = 0.1
+_NEGLIGIBLE_SECONDS: Final = 600
+"""A shorter job gets no warning if its workers mostly wait."""
 # Two requests ask for the same job if they agree in the trainer's options and in these options of the market.
 _IN_FINGERPRINT: Final = ("audit", "num_audits", "keep_history")
 
@@ -78,8 +79,8 @@ class Quote(TrainPlan):
 
     @property
     def seconds(self) -> int:
-        """The estimated duration once all workers are there."""
-        return math.ceil(_STARTUP_SECONDS + self.plan.seconds)
+        """The estimated duration once all workers are there and have loaded the model."""
+        return math.ceil(start_seconds(self.spec, self.workload) + self.workload.chain_seconds + self.plan.seconds)
 
     def __str__(self) -> str:
         additions = describe_job(self.request, self.plan, self.terms, seconds=self.seconds)
@@ -144,7 +145,7 @@ def make_quote(
         require_ended(job)
     if earlier and job and earlier.poster == market.submitter and not job.is_closed:
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
-    run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
+    run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload.stepping)))
     completed = complete_plan(run, plan.spec)
     return Quote(
         **vars(completed),
@@ -161,13 +162,6 @@ def quote_continuation(
 ) -> Quote:
     """Quote a job that continues a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     changes = dict(changes)
-    # An inherited option is reset if it could contradict a changed option.
-    is_swarm = changes.get("replicas", earlier.spec.parallelism.replicas) != 1
-    is_swarm |= earlier.spec.training.has_local_steps
-    if is_swarm:
-        changes = {"round_steps": None} | changes
-    if is_swarm != earlier.spec.is_swarm:  # The two kinds of job count their audits differently.
-        changes = {"num_audits": None} | changes
     if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
     derived = [name for name in ("steps", "learning_rate") if changes.get(name) is None]
@@ -212,7 +206,7 @@ def _check_times(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:
     num_online = sum(worker in market.online for worker in plan.workers)
     if num_online < terms.stages * terms.replicas:
         warnings.append(
-            f"Too few suitable workers are online to fill the swarm: {num_online} now. "
+            f"Too few suitable workers are online to fill all slots: {num_online} now. "
             f"It needs {plan.spec.min_replicas * terms.stages} to train, and closes after a day without any worker."
         )
     if plan.longest_seconds > terms.deadline:
@@ -220,12 +214,15 @@ def _check_times(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:
             f"The job is closed after {format_duration(terms.deadline)}, which may be before its end; "
             "use a later --deadline-hours, or use fewer --steps."
         )
-    if plan.seconds > NEGLIGIBLE_SECONDS and plan.workload.computing_share(plan.spec) < _MIN_COMPUTING_SHARE:
+    if plan.seconds > _NEGLIGIBLE_SECONDS and computing_share(plan) < _MIN_COMPUTING_SHARE:
         warnings.append(
             "Workers would compute for under a tenth of the time, and you also pay for their waiting. "
             "One machine of your own may be faster."
         )
-    seconds = plan.workload.round_checking_seconds(plan.spec)
+    spec = plan.spec
+    seconds = spec.rounds.record_seconds + plan.workload.evaluation_seconds
+    if spec.audits_every_step:
+        seconds += spec.parallelism.replicas * replay_seconds(spec)
     if seconds > market.grace_period:
         warnings.append(
             f"Checking a round can take {format_duration(seconds)}, and this network's grace period is "

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import cached_property
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
-from sentinel_market.node.estimates.judges import CourtState
-from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.node.judges import CourtState
 from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.job_time import JobWorkload, working_seconds
 from sentinel_market.train.planning.plan import TrainRequest
 
 
@@ -61,8 +62,8 @@ class MarketState:
             slashable_period=deployment.slashable_period,
             gas_price=network.gas_price,
             storage_price=network.storage_price,
-            # The record waits for its block and its confirmations. Then the coordinator polls, and then a worker.
-            chain_seconds=(network.confirmations + 3) * network.poll_seconds,
+            # The record waits for its confirmations. Then the coordinator and a worker each wait for half a poll.
+            chain_seconds=(network.confirmations + 1) * network.poll_seconds,
             fee_bps=deployment.coordinator_fee_bps,
             bounds=deployment.bounds,
             slashing_classes=network.slashing_classes,
@@ -110,31 +111,28 @@ class JobPlan:
     """A job file and the machines that it is planned for.
 
     Attributes:
+        workload: The job's main class on the worker that sets the pace, and on the verifier.
         workers: The workers that are expected to claim the slots.
-        median_workers: The one or two workers in the middle of the market by cost, if they could take the job.
+        asked_price: What the median of the chosen workers asks for a step, in base units.
     """
 
     workload: JobWorkload
     spec: JobSpec
     workers: tuple[Listing, ...]
     verifier: Listing
-    median_workers: tuple[Listing, ...]
+    asked_price: int
 
-    @property
+    @cached_property
     def seconds(self) -> float:
         """The estimated training time, in seconds."""
-        return self.workload.training_seconds(self.spec)
+        return self._estimate_seconds(self.spec.parallelism.replicas)
 
-    @property
+    @cached_property
     def longest_seconds(self) -> float:
-        """The estimated training time if only `min_replicas` replicas join.
+        """The estimated training time if only `min_replicas` replicas join."""
+        return self._estimate_seconds(self.spec.min_replicas)
 
-        Without local steps, it equals `seconds`.
-        """
-        spec = self.spec
-        if not spec.training.has_local_steps:
-            return self.seconds
-        # The records are quicker than planned, since they merge fewer updates.
-        shape = replace(spec.parallelism, replicas=spec.min_replicas)
-        spec = replace(spec, parallelism=shape, rounds=replace(spec.rounds, record_seconds=0))
-        return replace(self.workload, parallelism=shape).training_seconds(spec)
+    def _estimate_seconds(self, num_staffed: int) -> float:
+        workloads = [self.workload.on_worker(self.spec, worker.machine) for worker in self.workers]
+        ending = self.workload.checkpoint_seconds + self.workload.evaluation_seconds
+        return working_seconds(self.spec, workloads, num_staffed) + ending

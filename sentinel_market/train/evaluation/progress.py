@@ -84,12 +84,12 @@ def add_metrics(
     """Return the progress with the newest step's loss, the tokens and the evaluations.
 
     Args:
-        metrics: The metrics of each step, by its zero-based index in this run, oldest first.
+        metrics: The metrics of each step, by its zero-based index in this run.
         validation: The evaluations, oldest first.
         source: The run's sources, which have the size of the validation set. They are empty if they are unknown.
     """
     before = spec.start.steps
-    newest: StepMetrics = next(reversed(metrics.values()), {})
+    newest = metrics.get(progress.step - before - 1, {})
     if before:
         validation = (replace(point, steps=before + point.steps) for point in validation)
     loss = newest.get("loss")

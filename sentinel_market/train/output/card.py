@@ -177,8 +177,8 @@ def _settings(record: RunRecord) -> dict[str, object]:
     rows["sequences in a step"] = spec.step_size
     if record.end.tokens:
         rows["tokens seen"] = f"about {record.end.tokens:,}"
-    if spec.num_merges:
-        rows |= {"replicas": spec.parallelism.replicas, "local steps": training.local_steps}
+    if spec.num_merges:  # An earlier release had replicas without local steps, which merged after each step.
+        rows |= {"replicas": spec.parallelism.replicas, "local steps": training.update_steps}
     rows["optimizer"] = training.optimizer
     rows["peak learning rate"] = training.learning_rate
     rows["precision"] = training.precision

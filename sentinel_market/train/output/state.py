@@ -45,7 +45,7 @@ class RunState(BaseModel):
         command: What a command must repeat in order to resume the run. See `planning.resume.describe_command`.
         training: The hyperparameters that the planner has chosen. Another machine would choose others.
         checkpoint: The digest of the manifest of the checkpoint after `steps`, or None before the first step.
-        metrics: The metrics of each step, or of each round of a swarm. See `LocalRun.metrics`.
+        metrics: The metrics of each step, or of each round. See `LocalRun.metrics`.
         start_rows: See `DeviceTrainer`.
         result_names: The entries of the output folder that belong to a result of this run, and not to the user.
     """

@@ -72,6 +72,5 @@ def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[Blob, ...]:
     blobs = []
     for stage in range(stages):
         weights = flatten_tensors(spec.model, adapter.tensors, stage, stages)
-        state = Checkpoint.from_weights(weights, local_steps=spec.training.local_steps)
-        blobs.append(state.to_bytes())
+        blobs.append(Checkpoint.from_weights(weights).to_bytes())
     return tuple(with_manifest(blobs))

@@ -10,14 +10,14 @@ from typing import TypeVar
 from sentinel_market.engine.config.spec import MAX_BATCH_SIZE, ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.memory import MemoryPlan, needs_activation_checkpointing
-from sentinel_market.estimates.workload import Workload
+from sentinel_market.estimates.step_time import Workload
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, choose_optimizer
 from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
-W = TypeVar("W", bound=Workload)
+S = TypeVar("S", bound=TrainSpec)
 
 
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
@@ -29,19 +29,19 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
         mean_length=request.shape.mean_length,
         hardware=hardware,
         precision=options.precision or compute_class.default_precision,
-        local_steps=given_or(options.local_steps, 1),
+        local_steps=given_or(options.local_steps, 0),
         inner_optimizer=choose_optimizer(request.model, options),
         portable=compute_class.is_portable,
     )
 
 
 def draft_specs(
-    workload: W,
+    workload: Workload,
     options: TrainOptions,
     *,
-    write: Callable[[W], TrainSpec],
-    fit: Callable[[TrainSpec], W],
-) -> Iterator[TrainSpec]:
+    write: Callable[[Workload], S],
+    fit: Callable[[TrainSpec], Workload],
+) -> Iterator[S]:
     """Yield specs with ever smaller microbatches. A given size is kept.
 
     Local steps that train all weights may stream, and then keep the activations of their whole batch.

@@ -17,7 +17,7 @@ from sentinel_market.engine.config.spec import (
     Optimizer,
     TrainingSection,
 )
-from sentinel_market.estimates.workload import Workload, loading_seconds
+from sentinel_market.estimates.step_time import Workload, loading_seconds
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
@@ -27,10 +27,10 @@ _EXAMPLES_PER_STEP: Final = 8
 _MIN_STEPS: Final = 24
 """The fewest steps to aim for. A model learns little from fewer, so a small dataset gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
-"""A batch that grows to hide an upload or to fill a pipeline leaves at least this many steps."""
+"""A batch that grows to fill a pipeline leaves at least this many steps."""
 _MIN_STEPS_WHEN_BUSY: Final = 200
 """A batch that grows to keep a GPU busy leaves at least this many steps. In shorter runs, idling costs little."""
-_MAX_SWARM_GROWTH: Final = 8
+_MAX_REPLICA_GROWTH: Final = 8
 """The largest factor by which a replica's batch grows. The batches add up, and a huge global batch learns less."""
 _MICROBATCH_TOKENS: Final = 1024
 """The default tokens of a microbatch. On a CPU a larger microbatch needs more memory, and is hardly faster."""
@@ -42,8 +42,8 @@ _LOCAL_STEPS: Final = (100, 50, 25, 10, 5)
 """The default steps in a round of a local run. They divide the usual intervals of checkpoints and evaluations."""
 _MIN_ROUNDS: Final = 6
 """The fewest rounds of a single replica, which can evaluate and save only between them."""
-MIN_SWARM_ROUNDS: Final = 20
-"""The fewest rounds that default local steps leave a swarm, because its replicas synchronize only once per round."""
+MIN_MERGED_ROUNDS: Final = 20
+"""The fewest rounds that default local steps leave several replicas, because they synchronize only once per round."""
 _MAX_EVALUATIONS: Final = 10
 _MIN_EVAL_SEQUENCES: Final = 4
 _MAX_EVAL_SEQUENCES: Final = 64
@@ -51,18 +51,17 @@ _MAX_EVAL_SEQUENCES: Final = 64
 
 def choose_microbatch_size(workload: Workload) -> int:
     """Return the sequences of a forward pass. A GPU gets just enough to amortize kernel launches and dequantizing."""
-    hardware = workload.hardware
-    if not hardware.has_gpu:
+    if not workload.hardware.has_gpu:
         return max(1, _MICROBATCH_TOKENS // workload.model.seq_len)
-    seconds = max(workload.launch_seconds(hardware), workload.decoding_seconds(hardware) / OVERHEAD_SHARE)
-    size = math.ceil(seconds * workload.flops(hardware) / workload.forward_flops)
+    seconds = max(workload.launch_seconds(), workload.decoding_seconds() / OVERHEAD_SHARE)
+    size = math.ceil(seconds * workload.flops() / workload.forward_flops)
     if workload.portable:
         size = max(size, math.ceil(_PORTABLE_MICROBATCH_TOKENS / workload.mean_length))
     return min(MAX_BATCH_SIZE, size)
 
 
-def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions, *, upload_seconds: float) -> int:
-    """Return a device's sequences in a step: about 8 examples by default, or more for a GPU, a link or a pipeline.
+def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions) -> int:
+    """Return a device's sequences in a step: about 8 examples by default, or more for a GPU or a pipeline.
 
     Raises:
         ConfigError: The examples of `options.batch_size` fill more sequences than a step may have, or cannot be divided
@@ -84,8 +83,8 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         # A GPU idles while the CPU runs the optimizer, while updates are exchanged, and in a small microbatch.
         waits_for_host = not workload.has_local_steps and not workload.device_optimizer
         idle_seconds = workload.optimizer_seconds() if waits_for_host else 0.0
-        idle_seconds += workload.exchange_seconds() / workload.local_steps
-        busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
+        idle_seconds += workload.exchange_seconds() / max(1, workload.local_steps)
+        busy_seconds = (idle_seconds + workload.inner_seconds()) / OVERHEAD_SHARE
         if not workload.model.is_lora:  # A step must also outlast the copies of its streamed layers.
             busy_seconds = max(busy_seconds, loading_seconds(workload.streaming))
         num_microbatches = max(1, math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size))
@@ -93,16 +92,14 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, given_steps)
         batch_size = max(batch_size, min(busy_size, affordable_size, MAX_BATCH_SIZE))
 
-    # Enlarge the step until it takes as long as the upload of its gradient.
-    size_that_hides_upload = math.ceil(upload_seconds / sequence_seconds)
     # The bubble of a pipeline lasts one group of microbatches for each boundary.
     group = workload.streaming.group if workload.streaming else 1
     size_that_fills = math.ceil((workload.parallelism.stages - 1) * group * workload.microbatch_size / OVERHEAD_SHARE)
     largest_size = min(MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, given_steps))
-    batch_size = max(1, batch_size, min(size_that_hides_upload, largest_size))
+    batch_size = max(1, batch_size)
     if workload.parallelism.replicas > 1:
         usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
-        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size)
+        batch_size = min(batch_size, _MAX_REPLICA_GROWTH * usual_size)
     return max(min(batch_size, workload.max_batch_size), min(size_that_fills, largest_size))
 
 
@@ -129,12 +126,16 @@ def choose_optimizer(model: ModelSection, options: TrainOptions) -> Optimizer:
 
 
 def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
-    """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
-    if workload.inner_optimizer != "muon":
-        return 1
-    draft = plan_training(replace(workload, local_steps=2), data, options)  # 2 is the shortest round of local steps.
+    """Return the default local steps of a local run: the longest suitable round, or 0 if it needs no rounds.
+
+    Muon needs rounds. Replicas and stages have them too, so that the run trains as a job does.
+    """
+    parallelism = workload.parallelism
+    if workload.inner_optimizer != "muon" and parallelism.replicas == parallelism.stages == 1:
+        return 0
+    draft = plan_training(replace(workload, local_steps=1), data, options)
     step_tokens = draft.batch_size * workload.model.seq_len
-    min_rounds = MIN_SWARM_ROUNDS if options.replicas > 1 else _MIN_ROUNDS
+    min_rounds = MIN_MERGED_ROUNDS if options.replicas > 1 else _MIN_ROUNDS
     longest_round = min(draft.steps / options.replicas / min_rounds, MAX_UPDATE_TOKENS / step_tokens)
     for local_steps in _LOCAL_STEPS:
         if local_steps <= longest_round:
@@ -169,20 +170,14 @@ def choose_evaluation(data: DataShape, options: TrainOptions, *, trained_sequenc
 
 
 def plan_training(
-    workload: Workload,
-    data: DataShape,
-    options: TrainOptions,
-    *,
-    upload_seconds: float = 0.0,
-    evaluation_speed: float = 1.0,
+    workload: Workload, data: DataShape, options: TrainOptions, *, evaluation_speed: float = 1.0
 ) -> TrainingSection:
     """Return the training settings, with the workload's precision, microbatches and local steps.
 
     Args:
-        upload_seconds: The time to send a step's gradient to another machine. A default step takes at least as long.
         evaluation_speed: The evaluating machine's share of the training speed, up to 1. A slower one evaluates less.
     """
-    batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
+    batch_size = choose_batch_size(workload, data, options)
     num_sequences = _count_rows(data, options)
     # With --tokens, the data ends at that budget, so rounding up would repeat some of it.
     rounding = math.floor if options.tokens else math.ceil

@@ -30,8 +30,9 @@ from sentinel_market.estimates.memory import (
     pipeline_state,
     with_device_optimizer,
 )
+from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.estimates.speed import measure_disk_speed, measure_portable_flops, measure_speeds
-from sentinel_market.estimates.workload import Workload, count_evaluations, download_bytes, loading_seconds
+from sentinel_market.estimates.step_time import Workload, count_evaluations, loading_seconds
 from sentinel_market.train.options import PORTABLE, TrainOptions
 from sentinel_market.train.planning import summary
 from sentinel_market.train.planning.fitting import draft_specs, draft_workload, find_memory_shortage
@@ -127,7 +128,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, m
     workload = _fit(spec, hardware, device)
     if keeps_most_layers(spec, memory):
         workload = replace(workload, activation_checkpointing=False)
-    warnings = (*check_precision(workload), *check_intervals(spec.training.local_steps, run.request.options))
+    warnings = (*check_precision(workload), *check_intervals(spec.training.update_steps, run.request.options))
     plan = complete_plan(replace(run, warnings=run.warnings + warnings), spec)
     return LocalPlan(
         **vars(plan),
@@ -259,9 +260,9 @@ def _fit(spec: TrainSpec, hardware: Hardware, device: str) -> Workload:
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     training = spec.training
     stage_seconds = max(workload.compute_seconds(training.batch_size), loading_seconds(workload.streaming))
-    step_seconds = stage_seconds + workload.inner_seconds(workload.hardware)
+    step_seconds = stage_seconds + workload.inner_seconds()
     # Each update costs about one optimizer step, and so does each merge.
-    num_updates = training.steps // training.local_steps
+    num_updates = training.steps // training.update_steps
     optimizer_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
     optimizer_seconds += num_updates * workload.exchange_seconds()
     stepping = spec.parallelism.stages * (training.steps * step_seconds + optimizer_seconds)

@@ -131,11 +131,12 @@ def _describe_schedule(spec: TrainSpec) -> str:
 def _describe_merges(spec: TrainSpec) -> str:
     training = spec.training
     if spec.parallelism.replicas == 1:
-        return f"It trains in rounds of up to {training.local_steps:,} steps, and evaluates and saves between them."
+        steps = format_count(training.local_steps, "step")
+        return f"It trains in rounds of up to {steps}, and evaluates and saves between them."
     num_replicas = min(spec.parallelism.replicas, training.steps)  # A short job may not use all replicas.
     share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"
     rounds = format_count(spec.num_merges, "round")
-    steps = f"up to {training.local_steps:,} local steps" if training.has_local_steps else "one synchronous step"
+    steps = f"up to {format_count(training.update_steps, 'local step')}"
     global_batch = num_replicas * training.batch_size
     return f"{share} in at least {rounds} of {steps}. The global batch is {global_batch:,} sequences."
 

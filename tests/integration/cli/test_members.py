@@ -43,6 +43,7 @@ from testbed.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from testbed.machines import MACHINES
 from testbed.ports import find_free_port
 from tests.support.command_line import PASSWORD, CommandLine
+from tests.support.open_runs import open_pool
 from tests.unit.submitter.support import CLASSES, chat_rows, write_rows
 
 pytestmark = pytest.mark.chain
@@ -414,6 +415,8 @@ def test_sending_is_not_repeated_after_a_crash(
     member("join", market.line(), "--yes")
     friend, token = new_key().address, market.net.reader.token
     assert "is lost" in member("send", 1, market.network.contracts["StakeVault"], code=2).output
+    pool = market.net.reader.pools.get_pool(open_pool(market.net, market.net.party(), market.net.verifier()))
+    assert "is lost" in member("send", 1, pool.account, code=2).output
     assert "is a hot key" in member("send", 1, member.status()["hot"], "--yes", code=2).output
     assert "Nothing was sent" in member("send", 30, friend, answer="n\n").output
     with monkeypatch.context() as patch:

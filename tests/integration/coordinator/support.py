@@ -18,23 +18,24 @@ from sentinel_market.engine.config.spec import StartSection
 from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.job import JobSpec, TokenizerSection
+from sentinel_market.protocol.job import AuditMode, JobSpec, TokenizerSection, VerificationSection
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Work, pad_address
 from sentinel_market.protocol.messages import (
+    BoundaryDigests,
     ClaimDigests,
     Envelope,
     Finding,
+    LocalStepMessage,
     Message,
     ReportMessage,
     RoundMessage,
     RulingMessage,
     Signed,
-    TensorMessage,
     UpdateMessage,
     ValidationLossMessage,
     sign_message,
 )
-from sentinel_market.protocol.rounds import make_run_id, plan_round
+from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
@@ -80,10 +81,12 @@ class Parties:
         terms: Mapping[str, int] | None = None,
         start: str = "",
         tokenizer: TokenizerSection | None = None,
+        audit: AuditMode = "sample",
         **shape: Any,
     ) -> PostedJob:
         """Post a job, and accept it. Nothing is uploaded yet."""
         spec = replace(make_spec(**shape), start=StartSection(checkpoint=start), tokenizer=tokenizer)
+        spec = replace(spec, verification=VerificationSection(audit=audit))
         reader = self.net.reader
         default_terms = make_terms(
             spec,
@@ -125,12 +128,14 @@ class PostedJob:
         cursor: int = 0,
         roster: Sequence[LeaseId] = (),
         dropped: Sequence[LeaseId] = (),
+        updates: Sequence[str] = (),
         last: bool = False,
     ) -> RoundRecord:
-        """Return the next record of a job with one replica. It pays the roster up to a cursor."""
+        """Return the next record of a job with one replica. It pays the roster's `updates` up to a cursor."""
         job = self.read()
         steps = cursor - job.recorded_steps
-        work = [Work(**vars(member), steps=steps, newest_update=DIGEST) for member in roster if steps]
+        paid = zip(roster, updates or [DIGEST] * len(roster), strict=True)
+        work = [Work(**vars(member), steps=steps, newest_update=update) for member, update in paid if steps]
         return RoundRecord(
             job=self.id,
             parent=job.newest_record,
@@ -146,9 +151,9 @@ class PostedJob:
         self.send_record(self.build_record(**fields))
 
     def send_record(self, record: RoundRecord) -> None:
-        """Send a record. A single replica's pay is released too, as its verifier does."""
+        """Send a record. In a job of one replica, also release its pay."""
         self.parties.verifier.chain.market.close_round(record)
-        if record.work and not self.spec.is_swarm:
+        if record.work and self.spec.parallelism.replicas == 1:
             release_all(self.id, self.parties.verifier)
 
     def report(self, accused: LeaseId, *, evidence: str, finding: Finding | None = None) -> ReportMessage:
@@ -175,15 +180,14 @@ class PostedJob:
         step = self.step(worker, cursor)
         return UpdateMessage(**step, previous=DIGEST, claim=CLAIM, blob=blob, loss=loss, compute_ms=1)
 
-    def sign_step(
-        self, worker: Party, roster: Sequence[LeaseId], cursor: int, *, stage: int = 0
-    ) -> Signed[UpdateMessage]:
-        """Return an update in the run of a single replica, whose audit key is `AUDIT_KEY`."""
-        fields = {"run": make_run_id(self.id, "", roster), "audit_key": AUDIT_KEY.address}
-        return sign_message(worker.key, self.update(roster[stage], DIGEST, cursor).model_copy(update=fields))
+    def sign_update(self, worker: Party, lease: LeaseId, cursor: int) -> Signed[UpdateMessage]:
+        """Return an update whose audit key is `AUDIT_KEY`."""
+        update = self.update(lease, DIGEST, cursor)
+        return sign_message(worker.key, update.model_copy(update={"audit_key": AUDIT_KEY.address}))
 
-    def tensor(self, worker: LeaseId, blob: str, cursor: int = 0) -> TensorMessage:
-        return TensorMessage(**self.step(worker, cursor), direction="forward", microbatch=0, claim=CLAIM, blob=blob)
+    def local_step(self, worker: LeaseId, cursor: int = 0) -> LocalStepMessage:
+        digests = BoundaryDigests()
+        return LocalStepMessage(**self.step(worker, cursor), previous=DIGEST, received=digests, sent=digests)
 
     def step(self, worker: LeaseId, cursor: int) -> dict[str, Any]:
         return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}

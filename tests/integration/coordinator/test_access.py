@@ -45,7 +45,7 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
     report = job.report(lease, evidence=blob)
     authors = [
         (job.update(lease, blob), worker),
-        (job.tensor(lease, blob), worker),
+        (job.local_step(lease), worker),
         (DivergedMessage(**job.step(lease, 0)), worker),
         (job.round_message(record), verifier),
         (job.validation(), verifier),

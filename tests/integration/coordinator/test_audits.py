@@ -29,13 +29,13 @@ def server(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 class AuditedJob:
-    """A job of one slot. `count` has its own service."""
+    """A job of one slot that audits every update. `count` has its own service."""
 
     def __init__(self, parties: Parties, server: Server) -> None:
         self.server = server
         self.verifier = parties.verifier
         self.worker = parties.workers[0]
-        self.posted = parties.post_job()
+        self.posted = parties.post_job(audit="all")
         self.number = self.posted.read().number
         server.client(parties.submitter).put_job_file(self.posted.id, self.posted.spec.to_bytes())
         self.roster = [self.posted.claim(self.worker, 0)]
@@ -45,10 +45,10 @@ class AuditedJob:
     def pay(self, *cursors: int, proves: bool = False) -> None:
         """Record each of these steps in a round of its own."""
         for cursor in cursors:
+            update = self.posted.sign_update(self.worker, self.roster[0], cursor)
             if proves:
-                step = self.posted.sign_step(self.worker, self.roster, cursor)
-                self.server.post(self.verifier, make_proof(self.verifier.account, step, AUDIT_KEY))
-            self.posted.close_round(cursor=cursor + 1, roster=self.roster)
+                self.server.post(self.verifier, make_proof(self.verifier.account, update, AUDIT_KEY))
+            self.posted.close_round(cursor=cursor + 1, roster=self.roster, updates=[update.digest])
 
     def count(self, *, seconds_later: int = 0) -> AuditTally | None:
         """Give the job one turn, and return its tally."""
@@ -66,10 +66,10 @@ def job(parties: Parties, server: Server) -> AuditedJob:
 def test_only_the_verifiers_own_proof_of_a_workers_update_is_taken(
     parties: Parties, job: AuditedJob, server: Server
 ) -> None:
-    step, verifier, judge = job.posted.sign_step(job.worker, job.roster, 0), job.verifier, parties.judge
+    step, verifier, judge = job.posted.sign_update(job.worker, job.roster[0], 0), job.verifier, parties.judge
     foreign = make_proof(judge.account, step, AUDIT_KEY)
-    made_up = job.posted.sign_step(verifier, job.roster, 0)
-    unknown_lease = job.posted.sign_step(job.worker, [LeaseId(7, 1)], 0)
+    made_up = job.posted.sign_update(verifier, job.roster[0], 0)
+    unknown_lease = job.posted.sign_update(job.worker, LeaseId(7, 1), 0)
 
     assert get_status(server.post, verifier, make_proof(verifier.account, step, AUDIT_KEY)) == 200
     assert get_status(server.post, verifier, foreign) == 403

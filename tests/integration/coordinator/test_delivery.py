@@ -11,6 +11,7 @@ import pytest
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.spec import SHARD_MAGIC
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
@@ -27,11 +28,12 @@ pytestmark = pytest.mark.chain
 
 
 class Pipeline:
-    """A job of three stages, whose roles have names."""
+    """A job of three stages, whose roles have names. It keeps its history, so a record deletes no update."""
 
     def __init__(self, parties: Parties, server: Server) -> None:
         self.server = server
-        self.job: PostedJob = parties.post_job(stages=3, model=replace(make_spec().model, num_layers=3))
+        model, rounds = replace(make_spec().model, num_layers=3), RoundsSection(steps=4, keep_history=True)
+        self.job: PostedJob = parties.post_job(stages=3, model=model, rounds=rounds)
         self.workers = parties.workers
         self.leases = [self.job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
         self.job.close_round(roster=self.leases)
@@ -50,14 +52,12 @@ class Pipeline:
 
     def post_update(self, stage: int, cursor: int, previous: str = DIGEST, blob: str = "") -> tuple[str, str]:
         """Return the digests of the message and of its blob."""
-        blob = blob or self.upload(self.workers[stage], tensor_file("codes", "scales", "losses.0"))
+        blob = blob or self.upload(self.workers[stage], tensor_file("codes", "scales", "losses.steps"))
         message = self.job.update(self.leases[stage], blob, cursor).model_copy(update={"previous": previous})
         return open_envelope(self.server.post(self.workers[stage], message)).digest, blob
 
     def pay(self, newest_updates: list[str], *, steps: int, checkpoint: str = DIGEST) -> None:
-        record = self.job.build_record(checkpoint=checkpoint, cursor=steps, roster=self.leases)
-        work = [replace(work, newest_update=digest) for work, digest in zip(record.work, newest_updates, strict=True)]
-        self.job.send_record(replace(record, work=tuple(work)))
+        self.job.close_round(checkpoint=checkpoint, cursor=steps, roster=self.leases, updates=newest_updates)
 
     def list_readers(self, digest: str) -> set[str]:
         """Return the roles that get a blob."""
@@ -80,10 +80,9 @@ def pipeline(parties: Parties, server: Server) -> Pipeline:
 
 
 def test_updates_and_checkpoints_are_delivered_by_the_record_that_pays_them(pipeline: Pipeline) -> None:
-    first, first_blob = pipeline.post_update(0, 0)
-    second, second_blob = pipeline.post_update(0, 1, first)
-    _, third_blob = pipeline.post_update(0, 2, second)
-    _, superseded_blob = pipeline.post_update(0, 1, first)
+    superseded, superseded_blob = pipeline.post_update(0, 0)
+    first, first_blob = pipeline.post_update(0, 0, superseded)
+    _, next_blob = pipeline.post_update(0, 2)
     manifest, state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
     next_manifest, next_state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
     for checkpoint in (manifest, next_manifest):
@@ -95,23 +94,13 @@ def test_updates_and_checkpoints_are_delivered_by_the_record_that_pays_them(pipe
     assert pipeline.list_readers(first_blob) == {"stage 0", "verifier"}
     assert pipeline.list_readers(state) == {"verifier"}
 
-    pipeline.pay([second, DIGEST, DIGEST], steps=2, checkpoint=manifest)
+    pipeline.pay([first, DIGEST, DIGEST], steps=2, checkpoint=manifest)
 
-    for paid in (first_blob, second_blob, manifest, state):
+    for paid in (first_blob, manifest, state):
         assert pipeline.list_readers(paid) == MEMBERS
-    for unpaid in (third_blob, superseded_blob):
+    for unpaid in (next_blob, superseded_blob):
         assert pipeline.list_readers(unpaid) == {"stage 0", "verifier"}
     assert pipeline.list_readers(next_state) == {"verifier"}
-
-
-def test_a_stage_reads_only_its_own_inputs(pipeline: Pipeline) -> None:
-    sender, lease = pipeline.workers[1], pipeline.leases[1]
-    activation, gradient = (pipeline.upload(sender, tensor_file(name)) for name in ("activation", "input_gradient"))
-    pipeline.server.post(sender, pipeline.job.tensor(lease, activation))
-    pipeline.server.post(sender, pipeline.job.tensor(lease, gradient).model_copy(update={"direction": "backward"}))
-
-    assert pipeline.list_readers(activation) == {"stage 1", "stage 2", "verifier"}
-    assert pipeline.list_readers(gradient) == {"stage 1", "stage 0", "verifier"}
 
 
 def test_a_successor_cannot_buy_unpaid_training_by_signing_its_messages_again(pipeline: Pipeline) -> None:
@@ -145,15 +134,6 @@ def test_an_upload_of_other_bytes_under_a_known_digest_proves_nothing(pipeline: 
 
     assert httpx.put(url, content=b"?", headers=server.headers(thief), trust_env=False, timeout=60).status_code == 422
     assert get_status(server.post, thief, job.update(pipeline.leases[0], victims_blob)) == 409
-
-
-@pytest.mark.parametrize("tensor_name", ["codes", "activation"])
-def test_naming_an_unpaid_blob_as_a_neighbours_input_does_not_deliver_it(pipeline: Pipeline, tensor_name: str) -> None:
-    victims_blob = pipeline.upload(pipeline.workers[2], tensor_file(tensor_name))
-    message = pipeline.job.tensor(pipeline.leases[0], victims_blob)
-
-    assert get_status(pipeline.server.post, pipeline.workers[0], message) == 409
-    assert pipeline.list_readers(victims_blob) == {"stage 2", "verifier"}
 
 
 @pytest.mark.parametrize("named_as", ["shard", "merged update"])

@@ -23,26 +23,27 @@ from tests.integration.coordinator.support import Parties, Server, wait_until
 pytestmark = pytest.mark.chain
 
 
-def test_a_topic_has_the_inputs_and_the_updates_of_one_stage_in_one_run(parties: Parties, server: Server) -> None:
+def test_a_topic_has_the_steps_of_one_run_or_the_updates_of_one_stage(parties: Parties, server: Server) -> None:
     job, (left, right, _) = parties.post_job(stages=2), parties.workers
     first, second = job.claim(left, 0), job.claim(right, 1)
-    blob = server.client(left).put_blob(job.id, b"a tensor")
+    blob = server.client(left).put_blob(job.id, b"an update")
     server.copy_blob(right, job, blob)
 
     def read(topic: str, wait: float = 0) -> list[object]:
         return [signed.envelope for signed in server.client(right).read_feed(job.id, topic=topic, wait=wait).messages]
 
-    assert read(stage_topic(DIGEST, 1)) == []
+    assert read(DIGEST) == []
     with ThreadPoolExecutor(1) as thread:
-        poll = thread.submit(read, stage_topic(DIGEST, 1), 30)
-        server.post(left, job.tensor(first, blob).model_copy(update={"run": "cd" * 32}))
+        poll = thread.submit(read, DIGEST, 30)
+        server.post(left, job.local_step(first).model_copy(update={"run": "cd" * 32}))
         update = server.post(left, job.update(first, blob))
         loss = server.post(parties.verifier, job.validation())
-        activation = server.post(left, job.tensor(first, blob))
-        assert poll.result() == [activation]
-    gradient = server.post(right, job.tensor(second, blob).model_copy(update={"direction": "backward"}))
+        steps = [server.post(left, job.local_step(first))]
+        assert poll.result() == steps
+    steps.append(server.post(right, job.local_step(second)))
+    server.post(right, job.update(second, blob))
 
-    expected = {stage_topic(DIGEST, 0): [update, gradient], ROUNDS_TOPIC: [loss], EMPTY_TOPIC: []}
+    expected = {DIGEST: steps, stage_topic(DIGEST, 0): [update], ROUNDS_TOPIC: [loss], EMPTY_TOPIC: []}
     assert {topic: read(topic) for topic in expected} == expected
     server.running.stop()
     server.running.start()  # Now they come from the database.

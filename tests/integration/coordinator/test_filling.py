@@ -119,7 +119,7 @@ def test_unaccepted_jobs_share_small_caps_until_they_are_accepted_or_closed(
 def test_workers_that_upload_junk_and_leave_do_not_stop_the_job(parties: Parties, server: Server) -> None:
     job, verifier = parties.post_job(), parties.verifier
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
-    size = plan_storage(job.spec).worker.size - MB // 10
+    size = plan_storage(job.spec).worker.size * 9 // 10
     hog, *other_hogs = parties.workers
     lease = job.claim(hog, 0)
     client = server.client(hog)

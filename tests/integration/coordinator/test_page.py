@@ -23,7 +23,7 @@ from sentinel_market.coordinator.page.reader import ViewReader
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory, Reason
+from sentinel_market.protocol.messages import EmaHistory, Reason, open_envelope
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.blobs import digest_blob
@@ -33,7 +33,7 @@ from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator, index_all_blocks
 from testbed.jobs_on_chain import slash
 from testbed.localnet import Party
-from testbed.small_job import COMPUTE_CLASS, DATA, PRICE, make_listing
+from testbed.small_job import COMPUTE_CLASS, DATA, DIGEST, PRICE, make_listing
 from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, make_finding, wait_until
 
 pytestmark = pytest.mark.chain
@@ -85,22 +85,21 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     honest, cheat = (parties.net.party(factor * parties.net.reader.deployment.min_stake) for factor in (3, 1))
     roster = [job.claim(honest, 0), job.claim(cheat, 1)]
     update = server.client(cheat).put_blob(job.id, b"update")
-    for cursor, loss in ((0, 3_000_000), (1, 9_000_000), (1, 2_500_000)):
-        server.post(cheat, job.update(roster[1], update, cursor, loss=loss))
+    # The record names the second update of the last stage, which alone has a proof.
+    server.post(cheat, job.update(roster[1], update, loss=9_000_000))
+    paid_update = job.update(roster[1], update, loss=2_750_000).model_copy(update={"audit_key": AUDIT_KEY.address})
+    signed = open_envelope(server.post(cheat, paid_update))
+    server.post(verifier, make_proof(verifier.account, signed, AUDIT_KEY))
+    fields = {"roster": roster, "updates": [DIGEST, signed.digest]}
+    job.close_round(roster=roster)
     server.post(verifier, job.validation(steps=2, loss=2_500_000))
     # Only the first message is for the record that reaches the chain.
     manifest, _ = server.put_checkpoint(verifier, job)
     for cursor in (2, 1):
-        record = job.build_record(cursor=cursor, roster=roster, checkpoint=manifest)
+        record = job.build_record(cursor=cursor, checkpoint=manifest, **fields)
         paid = EmaHistory(stage=1, tensor="gradient", metric="norm", points=((cursor - 1, 1_000_000, None, None),))
         server.post(verifier, job.round_message(record, ema=(paid,)))
-    # The first step has a proof in only one of its stages.
-    for worker, stage, cursor in ((honest, 0, 0), (honest, 0, 1), (cheat, 1, 1)):
-        server.post(
-            verifier, make_proof(verifier.account, job.sign_step(worker, roster, cursor, stage=stage), AUDIT_KEY)
-        )
-    server.post(verifier, make_proof(verifier.account, job.sign_step(cheat, roster, 0, stage=1), None))
-    job.close_round(cursor=2, roster=roster, checkpoint=manifest)
+    job.close_round(cursor=2, checkpoint=manifest, **fields)
 
     evidence = server.client(verifier).put_blob(job.id, EVIDENCE)
     points = ((2, 1_000_000, None, None), (3, 9_100_000, 500_000, 1_200_000))
@@ -168,7 +167,7 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
     assert view["summary"]["state"] == "waiting"
     assert view["waits_for"]
     assert dict(view["settings"])["Compute class"] == str(COMPUTE_CLASS)
-    assert view["training_curve"] == [[1, 3.0], [2, 2.5]]
+    assert view["training_curve"] == [[2, 2.75]]
     assert view["validation_curve"] == [[2, 2.5]]
     assert view["validation_coverage"] == "at most 64 sequences"
     slots = [(slot["state"], slot["worker"]) for slot in view["grid"][0]]
@@ -196,9 +195,9 @@ def test_a_job_whose_file_is_of_release_0_29_is_shown(parties: Parties, server: 
 
 
 def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:
-    wait_until(lambda: [2, True] in get_json(slashed.server, f"jobs/{slashed.number}")["audits"])
+    wait_until(lambda: get_json(slashed.server, f"jobs/{slashed.number}")["replayed_steps"] == 2)
     view, spec = get_json(slashed.server, f"jobs/{slashed.number}"), slashed.job.spec
-    assert view["audits"] == [[1, False], [2, True]]
+    assert [entry["outcomes"] for entry in view["rounds"]] == [{"0": "merged", "1": "audited"}]
     (distance,) = view["distances"]
     assert distance["ema"]["points"] == [[2, 1.0, None, None]]
     assert distance["rejected"] == [[4, 9.1, 0.5, 1.2]]
@@ -209,7 +208,8 @@ def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_event
     assert slashed.cheat.account in events[-1]["text"]
     assert events[-1]["text"] in get_json(slashed.server, f"cases/{slashed.case_id}")["ruling"]
     assert events[-1]["case_id"] == slashed.case_id
-    seconds = max(1, events[4]["time"] - events[1]["time"])
+    recorded, started = slashed.server.running.app.state.coordinator.history.list_rounds(slashed.job.id, limit=2)
+    seconds = max(1, recorded.time - started.time)
     assert view["tokens_per_second"] == 2 * spec.training.batch_size * spec.model.seq_len / seconds
 
 
@@ -311,6 +311,9 @@ def test_the_job_names_who_is_awaited(parties: Parties, server: Server) -> None:
     wait_for("waiting", "it pays 0.07 an hour")
 
     lease = job.claim(worker, 0)
+    put_status(verifier, state="working")
+    wait_for("waiting", "to qualify")
+    job.close_round(roster=[lease])
     put_status(verifier, state="working", awaited=(Awaited(worker=lease, seconds=45, seconds_left=15),))
     wait_for("waiting", short_address(worker.account))
     put_status(verifier, state="working")

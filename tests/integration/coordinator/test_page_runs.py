@@ -217,9 +217,9 @@ def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> N
 
 def test_a_pool_that_nobody_should_fund_is_not_listed_and_says_why(parties: Parties, server: Server) -> None:
     gpu = ComputeClass(id="5d" * 32, name="A card", kind="cuda")
-    swarm = replace(make_spec(replicas=2), tokenizer=TOKENIZER, compute_class=gpu)
+    on_gpu = replace(make_spec(replicas=2), tokenizer=TOKENIZER, compute_class=gpu)
     problems = {
-        open_run(parties, UNIT, spec=swarm): "does not slash",
+        open_run(parties, UNIT, spec=on_gpu): "does not slash",
         open_run(parties, UNIT, spec=make_spec()): "tokenizer",
         open_run(parties, UNIT, job_file="11" * 32): "another job file",
         open_run(parties, UNIT, spec=replace(SPEC, version=PROTOCOL_VERSION - 1)): f"version {PROTOCOL_VERSION - 1}",

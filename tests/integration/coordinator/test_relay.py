@@ -113,10 +113,6 @@ def test_a_step_outside_the_plan_is_refused(parties: Parties, server: Server, pi
         assert get_status(read, pipelines, verifier, key) == 422
         assert get_status(verifier.get_relay_digests, job_id, key.run, key.cursor) == 422
 
-    synchronous = Pipelines(parties, server, local_steps=1)
-    assert get_status(sender.put_tensor, synchronous.job.id, first_key(synchronous), b"tensor") == 422
-    assert get_status(sender.get_relay_digests, synchronous.job.id, synchronous.run, 0) == 422
-
 
 def test_a_lost_job_file_is_no_final_refusal(server: Server, pipelines: Pipelines) -> None:
     job, sender = pipelines.job, pipelines.clients[0]

@@ -86,7 +86,6 @@ ROUTES = {
     ("POST", "/jobs/{job}/uploads/{digest}"): RouteSpec(Audience.PARTIES),
     ("GET", "/jobs/{job}/feed"): RouteSpec(Audience.FEED_READERS),
     ("POST", "/jobs/{job}/feed"): RouteSpec(Audience.PARTIES, 204),
-    ("GET", "/jobs/{job}/feed/{digest}"): RouteSpec(Audience.PARTIES),
     ("PUT", TENSOR_PATH): RouteSpec(Audience.TENSOR_SENDERS, 204),
     ("GET", TENSOR_PATH): RouteSpec(Audience.TENSOR_READERS),
     ("GET", "/jobs/{job}/relay/{run}/{cursor}"): RouteSpec(Audience.TENSOR_READERS),
@@ -153,14 +152,11 @@ class PreparedJob:
     dropped: LeaseId
     parameters: dict[str, str]
     relay_parameters: dict[str, str]
-    message_digest: str
     bodies: dict[str, bytes]
 
     def get_parameters(self, path: str) -> dict[str, str]:
         """Return a real value for each parameter of a path."""
-        parameters = self.parameters | ({"digest": self.message_digest} if "/feed/" in path else {})
-        if "/relay/" in path:
-            parameters = self.relay_parameters
+        parameters = self.relay_parameters if "/relay/" in path else self.parameters
         return {name: value for name, value in parameters.items() if f"{{{name}}}" in path}
 
     def get_body(self, path: str, account: str) -> bytes:
@@ -219,7 +215,6 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
         dropped=accused,
         parameters=parameters,
         relay_parameters=relay_parameters,
-        message_digest=finding.digest,
         bodies=bodies,
     )
     server.close()

@@ -18,6 +18,7 @@ from eth_account import Account
 from sentinel_market.coordinator.gateway import rpc_relay
 from sentinel_market.coordinator.gateway.rpc_filter import INVALID_PARAMETERS, MAX_LOG_BLOCKS, UNKNOWN_METHOD
 from sentinel_market.coordinator.gateway.rpc_relay import MAX_RESPONSE_BYTES
+from sentinel_market.network.chain.abis import load_contract
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import TransactionRejectedError
@@ -26,6 +27,7 @@ from testbed.jobs_on_chain import encode_calldata
 from testbed.localnet import UNIT, new_key
 from tests.integration.coordinator.support import Parties, Server, wait_until
 from tests.support.faulty_node import KEY, FaultyNode, always, error, faulty_node, result
+from tests.support.open_runs import open_pool
 
 pytestmark = pytest.mark.chain
 
@@ -194,6 +196,18 @@ def test_only_calls_of_the_contracts_and_plain_transfers_are_sent(parties: Parti
     provider.request("eth_estimateGas", {"from": sender, "to": recipient, "value": "0x7", "data": "0x"})
     provider.request("eth_sendRawTransaction", signed(value=7))
     assert net.reader.gas_balance(recipient) == 7
+
+
+def test_a_backer_reaches_a_pool_but_no_other_contract(parties: Parties, server: Server) -> None:
+    net = parties.net
+    number = open_pool(net, parties.submitter, net.verifier())
+    chain = ChainClient.connect(net.network.served_at(server.url), key=net.party().cold_key)
+    pool = chain.pools.get_pool(number)
+    assert chain.pools.pledge(pool, pool.min_pledge) == chain.pools.refund(number) == pool.min_pledge
+
+    implementation = chain.reader.call(chain.pools.functions.implementation())
+    with pytest.raises(TransactionRejectedError, match="only calls of the network's contracts"):
+        chain.reader.call(load_contract("Pool", implementation).functions.getPool())
 
 
 def test_errors_pass_without_the_nodes_address(parties: Parties, relayed: tuple[FaultyNode, Server]) -> None:

@@ -27,7 +27,7 @@ DAY = 86_400
 STEPS = (5, 2, 1)
 
 
-class EndedSwarm:
+class EndedJob:
     """Three new accounts have done `STEPS` in the job's only round. All pay is held."""
 
     def __init__(self, parties: Parties, server: Server) -> None:
@@ -39,7 +39,7 @@ class EndedSwarm:
         self.number = job.read().number
         self.workers = [parties.net.party(parties.net.reader.deployment.min_stake) for _ in STEPS]
         self.leases = [job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
-        self.updates = [job.sign_step(self.workers[lease.slot], [lease], 0) for lease in self.leases]
+        self.updates = [job.sign_update(self.workers[lease.slot], lease, 0) for lease in self.leases]
         self.client.put_job_file(job.id, job.spec.to_bytes())
         manifest, self.weights = server.put_checkpoint(self.verifier, job)
         work = []
@@ -76,87 +76,85 @@ class EndedSwarm:
 
 
 @pytest.fixture
-def swarm(parties: Parties, server: Server) -> EndedSwarm:
-    return EndedSwarm(parties, server)
+def ended(parties: Parties, server: Server) -> EndedJob:
+    return EndedJob(parties, server)
 
 
-def test_the_hint_follows_a_settlement(parties: Parties, server: Server, swarm: EndedSwarm) -> None:
+def test_the_hint_follows_a_settlement(parties: Parties, server: Server, ended: EndedJob) -> None:
     watcher = server.running.app.state.coordinator.chain.watcher
     before = parties.net.reader.block_number()
-    wait_until(lambda: watcher.get_changed_block(swarm.job.id) <= parties.net.reader.block_number())
-    swarm.settle(0)
-    wait_until(lambda: before < watcher.get_changed_block(swarm.job.id) <= parties.net.reader.block_number())
+    wait_until(lambda: watcher.get_changed_block(ended.job.id) <= parties.net.reader.block_number())
+    ended.settle(0)
+    wait_until(lambda: before < watcher.get_changed_block(ended.job.id) <= parties.net.reader.block_number())
 
 
-def test_a_verifier_settles_long_after_the_end_and_a_refund(
-    parties: Parties, server: Server, swarm: EndedSwarm
-) -> None:
-    job, verifier = swarm.job, swarm.verifier
-    evidence = swarm.report(1)
+def test_a_verifier_settles_long_after_the_end_and_a_refund(parties: Parties, server: Server, ended: EndedJob) -> None:
+    job, verifier = ended.job, ended.verifier
+    evidence = ended.report(1)
     parties.submitter.chain.market.refund_job(job.id)
 
-    swarm.restart_after(90)
+    ended.restart_after(90)
 
-    wait_until(lambda: not swarm.has(swarm.weights))
-    assert swarm.has(evidence)
-    swarm.client.put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
-    server.post(verifier, make_proof(verifier.account, swarm.updates[0], AUDIT_KEY))
-    swarm.report(2)
-    server.post(parties.judge, job.ruling(swarm.reports[-1]))
-    swarm.settle(0, Outcome.DAMAGED)
-    assert len(swarm.client.read_feed(job.id).messages) == 4
-    assert swarm.view()["summary"]["state"] == "damaged"
+    wait_until(lambda: not ended.has(ended.weights))
+    assert ended.has(evidence)
+    ended.client.put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
+    server.post(verifier, make_proof(verifier.account, ended.updates[0], AUDIT_KEY))
+    ended.report(2)
+    server.post(parties.judge, job.ruling(ended.reports[-1]))
+    ended.settle(0, Outcome.DAMAGED)
+    assert len(ended.client.read_feed(job.id).messages) == 4
+    assert ended.view()["summary"]["state"] == "damaged"
 
 
-def test_retention_counts_from_the_last_settlement(parties: Parties, server: Server, swarm: EndedSwarm) -> None:
-    data, evidence = swarm.client.put_blob(swarm.job.id, DATA), swarm.report(0)
-    swarm.restart_after(6)
+def test_retention_counts_from_the_last_settlement(parties: Parties, server: Server, ended: EndedJob) -> None:
+    data, evidence = ended.client.put_blob(ended.job.id, DATA), ended.report(0)
+    ended.restart_after(6)
     for slot in range(3):
-        swarm.settle(slot, Outcome.FAILED)
-    assert swarm.view()["summary"]["state"] == "failed"
+        ended.settle(slot, Outcome.FAILED)
+    assert ended.view()["summary"]["state"] == "failed"
 
-    swarm.restart_after(6)
-    wait_until(lambda: not swarm.has(evidence))
-    assert swarm.has(data)
-    swarm.restart_after(23)
-    wait_until(lambda: not swarm.has(data))
-    assert swarm.has(swarm.weights)
-    swarm.restart_after(2)
+    ended.restart_after(6)
+    wait_until(lambda: not ended.has(evidence))
+    assert ended.has(data)
+    ended.restart_after(23)
+    wait_until(lambda: not ended.has(data))
+    assert ended.has(ended.weights)
+    ended.restart_after(2)
     wait_until(lambda: server.list_stored() == [])
 
 
 def test_a_full_quota_stops_no_report_and_no_last_round(parties: Parties, start_server: Callable[..., Server]) -> None:
     server = start_server(max_job_messages=8)  # The verifier's share is two messages.
-    swarm = EndedSwarm(parties, server)
-    job, verifier = swarm.job, swarm.verifier
+    ended = EndedJob(parties, server)
+    job, verifier = ended.job, ended.verifier
     losses = [job.validation(steps=steps) for steps in range(3)]
     assert [get_status(server.post, verifier, loss) for loss in losses] == [200, 200, 413]
-    ordinary = replace(swarm.record, last=False)
+    ordinary = replace(ended.record, last=False)
     assert get_status(server.post, verifier, job.round_message(ordinary)) == 413
 
-    swarm.report(0)
-    server.post(verifier, job.round_message(swarm.record))
+    ended.report(0)
+    server.post(verifier, job.round_message(ended.record))
     server.post(verifier, job.round_message(ordinary, failure=Reason(cause=Cause.DAMAGED)))
 
 
 def test_evidence_takes_the_room_of_ruled_evidence_first(parties: Parties, start_server: Callable[..., Server]) -> None:
     server = start_server(max_job_bytes=400_000)  # The verifier's share is 100 kB.
-    swarm = EndedSwarm(parties, server)
-    unruled, ruled = swarm.report(0, size=40_000), swarm.report(1, size=40_000)
-    server.post(parties.judge, swarm.job.ruling(swarm.reports[1]))
+    ended = EndedJob(parties, server)
+    unruled, ruled = ended.report(0, size=40_000), ended.report(1, size=40_000)
+    server.post(parties.judge, ended.job.ruling(ended.reports[1]))
     index_all_blocks(server.running.app.state.coordinator.indexer)
-    assert get_status(swarm.client.put_blob, swarm.job.id, bytes(60_000)) == 200  # The quotas are separate.
+    assert get_status(ended.client.put_blob, ended.job.id, bytes(60_000)) == 200  # The quotas are separate.
 
-    assert [get_status(lambda: swarm.report(2, size=40_000)) for _ in range(2)] == [429, 200]
-    assert swarm.has(unruled)
-    assert not swarm.has(ruled)
+    assert [get_status(lambda: ended.report(2, size=40_000)) for _ in range(2)] == [429, 200]
+    assert ended.has(unruled)
+    assert not ended.has(ruled)
 
 
-def test_a_job_with_a_false_update_is_shown_as_tainted(swarm: EndedSwarm) -> None:
+def test_a_job_with_a_false_update_is_shown_as_tainted(ended: EndedJob) -> None:
     for slot, outcome in enumerate((Outcome.PASSED, Outcome.FAILED, Outcome.PASSED)):
-        swarm.settle(slot, outcome)
+        ended.settle(slot, outcome)
 
-    view = swarm.view()
+    view = ended.view()
 
     assert view["summary"]["state"] == view["verdict"]["state"] == "tainted"
     (doubt,) = view["doubts"]
@@ -164,70 +162,70 @@ def test_a_job_with_a_false_update_is_shown_as_tainted(swarm: EndedSwarm) -> Non
     assert doubt.endswith("the one that the job started from.")
 
 
-def test_the_owners_decisions_are_events(parties: Parties, server: Server, swarm: EndedSwarm) -> None:
-    swarm.settle(1, Outcome.FAILED)
-    swarm.restart_after(1)
+def test_the_owners_decisions_are_events(parties: Parties, server: Server, ended: EndedJob) -> None:
+    ended.settle(1, Outcome.FAILED)
+    ended.restart_after(1)
     market = parties.net.owner.cold_chain.market
-    market.resolve_pay(swarm.job.id, swarm.workers[0].account, frozen=False, release=True)
-    market.resolve_pay(swarm.job.id, swarm.workers[1].account, frozen=True, release=False)
+    market.resolve_pay(ended.job.id, ended.workers[0].account, frozen=False, release=True)
+    market.resolve_pay(ended.job.id, ended.workers[1].account, frozen=True, release=False)
     coordinator = server.running.app.state.coordinator
     index_all_blocks(coordinator.indexer)
 
-    events = coordinator.history.list_events(swarm.job.id, limit=3)
+    events = coordinator.history.list_events(ended.job.id, limit=3)
 
     expected = [("pay_returned", 2 * PRICE), ("pay_granted", 5 * PRICE), ("pay_failed", 2 * PRICE)]
     assert [(event.kind, event.amount) for event in events] == expected
 
 
-def test_the_pages_follow_the_pay_to_its_verdict(parties: Parties, server: Server, swarm: EndedSwarm) -> None:
-    honest, cheat, neighbour = (worker.account for worker in swarm.workers)
+def test_the_pages_follow_the_pay_to_its_verdict(parties: Parties, server: Server, ended: EndedJob) -> None:
+    honest, cheat, neighbour = (worker.account for worker in ended.workers)
     chain, history = parties.net.reader, server.running.app.state.coordinator.history
-    status = Status(role="verifier", account=swarm.verifier.account, state="refused", reason="its disk has failed")
-    swarm.client.put_status(swarm.job.id, status)
-    wait_until(lambda: "its disk has failed" in swarm.view()["late_pay"])
-    assert swarm.view()["summary"]["state"] == "settling"
+    status = Status(role="verifier", account=ended.verifier.account, state="refused", reason="its disk has failed")
+    ended.client.put_status(ended.job.id, status)
+    wait_until(lambda: "its disk has failed" in ended.view()["late_pay"])
+    assert ended.view()["summary"]["state"] == "settling"
     account = get_json(server, f"accounts/{honest}")
-    assert "its disk has failed" in account["late_pay"][str(swarm.number)]
+    assert "its disk has failed" in account["late_pay"][str(ended.number)]
     assert account["pay"]["held"] == {"amount": show_amount(5 * PRICE), "steps": 5}
     assert account["earned"] == show_amount(0)
     assert [row["until"] for row in account["reservations"]] == [None]
-    assert history.list_leaders(job_id=swarm.job.id) == []
+    assert history.list_leaders(job_id=ended.job.id) == []
 
-    swarm.settle(0)
-    swarm.settle(2, Outcome.SPOILED)
-    slash(make_report(swarm.job.id, swarm.verifier, swarm.leases[1]), swarm.verifier, [parties.judge])
+    ended.settle(0)
+    ended.settle(2, Outcome.SPOILED)
+    slash(make_report(ended.job.id, ended.verifier, ended.leases[1]), ended.verifier, [parties.judge])
 
-    wait_until(lambda: swarm.view()["verdict"]["state"] == "success")
-    view = swarm.view()
+    wait_until(lambda: ended.view()["verdict"]["state"] == "success")
+    view = ended.view()
     steps = {state: pay["steps"] for state, pay in view["pay"].items()}
     assert steps == {"held": 0, "released": 5, "frozen": 0, "burnt": 1, "returned": 2}
     assert view["late_pay"] == ""
-    wait_until(lambda: swarm.view()["tally"] == {"owed": 1, "proven": 0, "pending": 0, "overdue": 1})
-    server.post(swarm.verifier, make_proof(swarm.verifier.account, swarm.updates[0], AUDIT_KEY))
-    wait_until(lambda: swarm.view()["tally"] == {"owed": 1, "proven": 1, "pending": 0, "overdue": 0})
-    amounts = {event.kind: event.amount for event in history.list_events(swarm.job.id)}
+    wait_until(lambda: ended.view()["tally"] == {"owed": 1, "proven": 0, "pending": 0, "overdue": 1})
+    server.post(ended.verifier, make_proof(ended.verifier.account, ended.updates[0], AUDIT_KEY))
+    wait_until(lambda: ended.view()["tally"] == {"owed": 1, "proven": 1, "pending": 0, "overdue": 0})
+    amounts = {event.kind: event.amount for event in history.list_events(ended.job.id)}
     assert [amounts[kind] // PRICE for kind in ("round", "pay_passed", "pay_spoiled")] == [8, 5, 1]
-    assert [(leader.account, leader.steps) for leader in history.list_leaders(job_id=swarm.job.id)] == [(honest, 5)]
+    assert [(leader.account, leader.steps) for leader in history.list_leaders(job_id=ended.job.id)] == [(honest, 5)]
     for worker in (honest, cheat, neighbour):
         indexed = {state: steps for state, (_, steps) in history.get_account(worker).pay.items()}
-        assert indexed == asdict(chain.market.get_position(swarm.job.id, worker).steps)
-    for payee in (honest, cheat, neighbour, swarm.verifier.account, chain.deployment.coordinator):
+        assert indexed == asdict(chain.market.get_position(ended.job.id, worker).steps)
+    for payee in (honest, cheat, neighbour, ended.verifier.account, chain.deployment.coordinator):
         assert history.get_account(payee).earned == chain.vault.get_account(payee).balance
 
 
-def test_a_report_is_shown_until_its_ruling_or_its_slash(parties: Parties, server: Server, swarm: EndedSwarm) -> None:
-    job = swarm.job
-    reports = [job.report(lease, evidence=swarm.weights) for lease in swarm.leases]
+def test_a_report_is_shown_until_its_ruling_or_its_slash(parties: Parties, server: Server, ended: EndedJob) -> None:
+    job = ended.job
+    reports = [job.report(lease, evidence=ended.weights) for lease in ended.leases]
     for report in reports:
-        server.post(swarm.verifier, report)
+        server.post(ended.verifier, report)
     wait_until(lambda: "sentinel_unruled_reports 3.0" in server.metrics())
 
-    own_ruling = job.ruling(reports[0].report).model_copy(update={"verifier": swarm.verifier.account})
-    server.post(swarm.verifier, own_ruling)
+    own_ruling = job.ruling(reports[0].report).model_copy(update={"verifier": ended.verifier.account})
+    server.post(ended.verifier, own_ruling)
     server.post(parties.judge, job.ruling(reports[1].report))
-    slash(reports[2].report, swarm.verifier, [parties.judge])
+    slash(reports[2].report, ended.verifier, [parties.judge])
 
-    wait_until(lambda: swarm.view()["unruled_reports"] == 1)
+    wait_until(lambda: ended.view()["unruled_reports"] == 1)
     assert server.running.app.state.coordinator.history.list_unruled_reports(job.id) == [reports[0].report]
 
 

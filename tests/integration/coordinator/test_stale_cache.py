@@ -13,7 +13,7 @@ from sentinel_market.protocol.relay import TensorKey
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from testbed.jobs_on_chain import settle
-from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status, tensor_file
+from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status
 
 pytestmark = pytest.mark.chain
 DAY = 86_400
@@ -60,18 +60,6 @@ def test_the_verifiers_quota_grows_with_a_takeover_that_the_cache_has_missed(par
     job.leave(worker, job.claim(worker, 0))
 
     assert_succeeds_when_repeated(lambda: client.put_blob(job.id, b"a manifest"))
-
-
-def test_a_worker_gets_the_input_of_a_stage_that_it_has_just_claimed(parties: Parties, server: Server) -> None:
-    job, (sender, receiver, _) = parties.post_job(stages=3), parties.workers
-    lease = job.claim(sender, 0)
-    job.claim(receiver, 2)
-    activation = server.client(sender).put_blob(job.id, tensor_file("activation"))
-    server.post(sender, job.tensor(lease, activation))
-
-    job.claim(receiver, 1)
-
-    assert_succeeds_when_repeated(lambda: server.client(receiver).get_blob(job.id, activation, max_bytes=999))
 
 
 def test_the_relay_takes_a_run_whose_record_the_cache_has_missed(parties: Parties, server: Server) -> None:

@@ -6,30 +6,26 @@ from collections import Counter
 from collections.abc import Sequence
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.honest import build_stages, train_on_records
 from testbed.localnet import Party
 from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market
 from testbed.models import chats
-from testbed.pipeline import train_step
 
 
 def compute_first_claims(spec: JobSpec) -> list[StepClaim]:
-    """Return the inputs and outputs of the first two steps of a job of one stage."""
+    """Return the inputs and outputs of the qualifying step and of the first update, in a job of one stage."""
     (stage,) = build_stages(spec)
-    config, state = training_config(spec), Checkpoint.initial(stage, spec.seed)
-    claims = []
-    for cursor in range(2):
-        batch, weights = train_batch(spec, chats(), 0, cursor), state.weights
-        state, update = train_step(stage, state, batch, config=config, position=cursor)
-        claims.append(StepClaim(weights, batch, update))
-    return claims
+    weights, batch = stage.initial_weights(spec.seed), train_batch(spec, chats(), 0, 0)
+    update = compute_update(stage, weights, batch, config=training_config(spec))
+    return [compute_qualifying_claim(stage, spec, chats()), StepClaim(weights, batch, update)]
 
 
 def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord], *, granted_steps: int = 0) -> None:

@@ -12,7 +12,7 @@ from sentinel_market.engine.config.spec import ModelSection
 from testbed.localnet import LocalNet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
-from worker.run import TrainingRun
+from worker.round import Round
 
 
 @pytest.fixture(scope="session")
@@ -42,9 +42,8 @@ def frequent_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _only_live_tests_train(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fail a test that trains without the mark `live`, so that `pytest --collect-only -m live` lists all such tests."""
-    runs = Mock(wraps=TrainingRun)
+    runs = Mock(wraps=Round)
     if not any(map(request.node.get_closest_marker, ("live", "soak"))):
-        monkeypatch.setattr("worker.solo.TrainingRun", runs)
-        monkeypatch.setattr("worker.swarm.TrainingRun", runs)
+        monkeypatch.setattr("worker.round.Round", runs)
     yield
     assert not runs.called, "a worker has trained: test the decision directly, or mark the test as `live`"

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
@@ -17,20 +17,31 @@ from sentinel_market.protocol.market import LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
     Finding,
+    QualifyingStepMessage,
     ReportMessage,
     StepEvidence,
     UpdateMessage,
     sign_message,
 )
+from sentinel_market.verification.claims import digest_claim
 from sentinel_market.verification.evidence import encode_evidence
+from sentinel_market.verification.qualifying import compute_qualifying_claim
+from testbed.honest import build_stages
 from testbed.localnet import Party
 from testbed.market import Market
+from testbed.models import chats
 from tests.integration.programs.checks import assert_complete, compute_first_claims, dropped_accounts
 from worker.trainer import StageTrainer
 
+ROUND_SECONDS = 20
+"""The stated time of a round in a test with drops. A record without work waits that long after another one."""
+
 
 def lying_trainer(kind: str, falsify: Callable[[Tensor], Tensor], *, steps: range = range(10**6)) -> type[StageTrainer]:
-    """Return a trainer that changes its gradient, activation or input_gradient in the steps with these cursors."""
+    """Return a trainer that changes its gradient, activation or input_gradient at these cursors.
+
+    A replica of one stage keeps the cursor of its round's first step.
+    """
 
     class Liar(StageTrainer):
         def compute_outputs(self, *args: Any) -> list[MicrobatchOutput]:
@@ -41,8 +52,8 @@ def lying_trainer(kind: str, falsify: Callable[[Tensor], Tensor], *, steps: rang
                     outputs[index] = replace(output, **{kind: falsify(tensor)})
             return outputs
 
-        def compute_gradient(self, config: TrainingConfig) -> Tensor:
-            gradient = super().compute_gradient(config)
+        def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+            gradient = super().compute_pseudo_gradient(weights)
             return falsify(gradient) if kind == "gradient" and self.cursor in steps else gradient
 
     return Liar
@@ -58,6 +69,17 @@ def hanging_trainer(cursor: int, wake: threading.Event) -> type[StageTrainer]:
             return super().compute_outputs(*args)
 
     return Hanging
+
+
+def qualify(market: Market, job_id: str, party: Party, lease: LeaseId) -> None:
+    """Post the true qualifying step of a lease in a job of one stage."""
+    spec = market.client.get_job_file(market.job(job_id))
+    (stage,) = build_stages(spec)
+    claim = compute_qualifying_claim(stage, spec, chats())
+    digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
+    message = QualifyingStepMessage(job=job_id, worker=lease, claim=digests)
+    with market.connect(party) as client:
+        client.post_message(job_id, sign_message(party.key, message).envelope)
 
 
 def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) -> str:
@@ -81,12 +103,12 @@ def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) 
 
 
 def frame_worker(market: Market, spec: JobSpec, job_id: str, reporter: Party) -> str:
-    """Report the honest second step of a job of one stage, with its true tensors. Return the id of the case."""
-    updates = market.messages(job_id, UpdateMessage)[:2]
+    """Report the honest first update of a job of one stage, with its true tensors. Return the id of the case."""
+    messages = [market.messages(job_id, kind)[0] for kind in (QualifyingStepMessage, UpdateMessage)]
     with market.connect(reporter) as client:
         first, second = (
             StepEvidence(message=signed.envelope, tensors=client.put_blob(job_id, encode_evidence(claim)))
-            for signed, claim in zip(updates, compute_first_claims(spec), strict=True)
+            for signed, claim in zip(messages, compute_first_claims(spec), strict=True)
         )
         index = EvidenceIndex(qualifying_step=first, false_step=second)
         evidence = client.put_blob(job_id, index.to_bytes())
@@ -100,6 +122,7 @@ def run_with_faulty_worker(
 
     Only the faulty worker may be dropped. Further arguments are those of `Market.start_worker`.
     """
+    spec = replace(spec, rounds=replace(spec.rounds, seconds=ROUND_SECONDS))
     job_id = market.post(spec, market.start_verifier().party)
     party = market.start_worker(party, slot=slot, **options).party
     market.wait_until(lambda: market.job(job_id).claimed)

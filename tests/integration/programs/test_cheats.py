@@ -1,4 +1,4 @@
-"""Workers and verifiers that lie. No false step is recorded, only a cheat is slashed, and the job goes on."""
+"""Workers and verifiers that lie. No false update is paid, only a cheat is slashed, and the job goes on."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from sentinel_market.cli.case import read_cases
 from sentinel_market.cli.main import cli
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys import Keystore
-from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     AuditMessage,
     RoundMessage,
     RulingMessage,
+    collect_drops,
     sign_message,
 )
 from sentinel_market.protocol.settlement import StepTotals
@@ -38,7 +38,7 @@ from tests.integration.programs.misbehavior import (
     run_with_faulty_worker,
 )
 from tests.support.command_line import PASSWORD, CommandLine
-from verifier.audits.replays import find_false_claims
+from verifier.audits.replays import replay_local_steps
 from verifier.service import serve
 from worker.trainer import StageTrainer
 
@@ -59,13 +59,13 @@ def open_command_line(market: Market, home: Path, monkeypatch: pytest.MonkeyPatc
 def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_case(
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    trainer = lying_trainer("gradient", torch.neg, steps=range(3, 4))
+    trainer = lying_trainer("gradient", torch.neg, steps=range(2, 3))
     market.start_verifier()  # The judge.
     cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), trainer=trainer)
 
     job_id, folder = records[0].job, tmp_path / "evidence"
     assert_slashed(market, job_id, cheat)
-    assert paid_steps(records) == 2  # The false step has voided its round, which began with the third step.
+    assert paid_steps(records) == 2  # The false update of the second round is not recorded.
     (case,) = market.cases(job_id)
     assert case.slash.worker == cheat.account
     assert len(case.slash.countersigners) == 1
@@ -124,7 +124,7 @@ def test_a_verifier_that_frames_an_honest_worker_is_refused_by_the_judges(
     assert shown.id == case_id
     assert shown.outcome == "refused"
     assert shown.report.reporter == liar.account
-    assert all(ruling.proof is not None for ruling in shown.rulings)  # Both have replayed the step.
+    assert all(ruling.proof is not None for ruling in shown.rulings)  # Both have replayed the update.
 
     sentinel = open_command_line(market, tmp_path / "home", monkeypatch)
     assert case_id[:8] in sentinel("network", "reports", "--key", "vera").output
@@ -136,7 +136,7 @@ def test_a_verifier_that_frames_an_honest_worker_is_refused_by_the_judges(
 def test_a_cheat_on_a_mixture_of_experts_is_slashed(market: Market, tmp_path: Path) -> None:
     base = write_model(tmp_path, "qwen3-moe", dtype=torch.bfloat16)
     model = load_test_model(base, target_modules=("experts", "q_proj"), trainable_tokens=(32,))
-    trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(3, 4))
+    trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(2, 3))
     market.start_verifier()  # The judge.
     cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), trainer=trainer)
 
@@ -154,8 +154,7 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
     )
 
     rounds = [signed.message for signed in market.messages(records[0].job, RoundMessage)]
-    findings = [finding for message in rounds for finding in message.findings]
-    assert {(finding.accused, finding.trigger) for finding in findings} == {(LeaseId(2, 1), Trigger.FOLLOW_UP)}
+    assert "differs from the verifier's own" in collect_drops(rounds)[LeaseId(2, 1)].describe()
 
 
 @pytest.mark.live
@@ -167,7 +166,7 @@ def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
         def compute_pseudo_gradient(self, weights: torch.Tensor) -> torch.Tensor:
             return super().compute_pseudo_gradient(weights) * (0.5 if self.cursor == 2 else 1.0)
 
-    def never_finish(*_: Any, cancelled: Any) -> None:
+    def never_finish(*_: Any, cancelled: Any, **__: Any) -> None:
         cancelled.wait()
 
     def replaces_kept(*_: Any, **__: Any) -> bool:
@@ -175,7 +174,7 @@ def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
 
     spec = make_spec(model, steps=8, replicas=2, local_steps=2, eval_sequences=0, num_audits=0)
     monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", replaces_kept)
-    monkeypatch.setattr("verifier.audits.auditor.find_false_claims", never_finish)
+    monkeypatch.setattr("verifier.audits.auditor.replay_local_steps", never_finish)
     verifier = market.start_verifier()
     job_id = market.post(spec, verifier.party)
     cheat = market.start_worker(slot=0, trainer=Liar).party
@@ -185,7 +184,7 @@ def test_a_verifier_that_stops_with_held_pay_settles_it_after_the_refund(
     market.submitter.chain.market.refund_job(job_id)
     assert market.job(job_id).payroll.steps == StepTotals(held=8)
 
-    monkeypatch.setattr("verifier.audits.auditor.find_false_claims", find_false_claims)
+    monkeypatch.setattr("verifier.audits.auditor.replay_local_steps", replay_local_steps)
     market.start(verifier.party, lambda participant: serve(participant, open_policy()))
     market.start_verifier()  # The judge.
 

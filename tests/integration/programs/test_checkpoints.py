@@ -82,5 +82,5 @@ def test_a_verifier_could_die_at_any_moment_while_the_history_is_deleted(
     assert lost_steps == set()
     assert rebuilt_steps >= {sum(record.cursors) for record in records} - {0, 24}
     updates = [signed.message.blob for signed in market.messages(job_id, UpdateMessage)]
-    market.wait_until(lambda: not any(market.client.has_blob(job_id, blob) for blob in updates[:12]))
+    market.wait_until(lambda: not any(market.client.has_blob(job_id, blob) for blob in updates[:6]))
     market.wait_until(lambda: len(list_uploaded(market, records)) <= 2)

@@ -143,7 +143,7 @@ def test_the_chain_undoes_records(
         assert_complete(market, spec, records, granted_steps=grant_unreplayable_pay(market, job_id))
         assert not dropped_accounts(market, records)
         assert_no_stake_is_lost(market)
-        assert len(market.messages(job_id, UpdateMessage)) >= 30
+        assert sum(signed.message.steps for signed in market.messages(job_id, UpdateMessage)) >= 30
 
 
 @pytest.mark.usefixtures("frequent_maintenance")

@@ -9,12 +9,15 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection, StartSection
 from sentinel_market.node.presence import Presence
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.utils.errors import TransactionRejectedError
 from testbed.jobs_on_chain import accept_job, close_round
 from testbed.market import STAKE, Market, make_spec
 from tests.integration.programs.checks import assert_complete
+from tests.integration.programs.misbehavior import ROUND_SECONDS
 from verifier.jobs.acceptance import Inspection, inspect_job
+from verifier.jobs.capacity import Resources
 
 pytestmark = pytest.mark.chain
 
@@ -49,23 +52,25 @@ def test_idle_jobs_do_not_fill_a_verifier_and_a_silent_claim_costs_its_deposit(
 
     def inspect_as_large(*args: Any) -> Inspection:
         inspection = inspect_job(*args)
-        return replace(inspection, demand=replace(inspection.demand, time_share=1.0))
+        return replace(inspection, demand=Resources(host_bytes=1))
 
+    monkeypatch.setattr("verifier.jobs.table.measure_capacity", lambda _: Resources(host_bytes=1))
     monkeypatch.setattr("verifier.jobs.table.inspect_job", inspect_as_large)
     market, spec = quick_market, make_spec(model, steps=2)
     verifier, attacker = market.start_verifier().party, market.party()
     market.post(replace(spec, data=replace(spec.data, digest="0" * 64)), verifier)
     market.post(replace(spec, start=StartSection(checkpoint="0" * 64)), verifier)
-    idle = [market.post(make_spec(model, stages=2), verifier, allowed_workers=(attacker.account,)) for _ in range(2)]
+    pipeline = make_spec(model, stages=2, rounds=RoundsSection(steps=2, seconds=ROUND_SECONDS))
+    idle = [market.post(pipeline, verifier, allowed_workers=(attacker.account,)) for _ in range(2)]
     for job_id in idle:
         market.wait_for_acceptance(job_id)
         attacker.chain.market.claim_slot(job_id, 0, attacker.account)
     attacker.chain.market.claim_slot(idle[0], 1, attacker.account)
-    market.wait_until(lambda: market.job(idle[0]).rounds > 1)
+    market.wait_until(lambda: not market.job(idle[0]).holders)
     market.start_worker()
 
     records = market.wait_for_end(market.post(spec, verifier))
 
     assert_complete(market, spec, records)
-    assert market.chain.vault.get_account(attacker.account).stake == 5 * STAKE - market.job(idle[0]).terms.deposit
-    assert [market.job(job_id).rounds for job_id in idle] == [3, 1]
+    assert market.chain.vault.get_account(attacker.account).stake == 5 * STAKE - 2 * market.job(idle[0]).terms.deposit
+    assert market.job(idle[1]).rounds == 1

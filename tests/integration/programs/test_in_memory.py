@@ -180,7 +180,7 @@ def test_a_job_without_workers_closes_after_a_day(posted: SimpleNamespace) -> No
     assert job.closes_for_lack_of_workers
 
 
-def start_swarm(twins: TwinChains, workers: list[str], **terms: Any) -> str:
+def start_job(twins: TwinChains, workers: list[str], **terms: Any) -> str:
     job_id = twins.post(**terms)
     assert twins.record(job_id, {}) is None
     for slot, worker in enumerate(workers):
@@ -190,7 +190,7 @@ def start_swarm(twins: TwinChains, workers: list[str], **terms: Any) -> str:
 
 def test_pay_is_held_until_it_is_settled_also_after_a_refund(twins: TwinChains) -> None:
     honest, other = workers = twins.add_workers(2)
-    job_id, books = start_swarm(twins, workers), twins.memory.books
+    job_id, books = start_job(twins, workers), twins.memory.books
     twins.record(job_id, {FIRST: 11, SECOND: 5})
     assert books.balances[honest] == 0
 
@@ -225,7 +225,7 @@ def test_pay_is_held_until_it_is_settled_also_after_a_refund(twins: TwinChains) 
 
 def test_only_the_jobs_verifier_records_and_settles_and_only_while_it_is_admitted(twins: TwinChains) -> None:
     (worker,) = twins.add_workers(1)
-    job_id = start_swarm(twins, [worker], replicas=1)
+    job_id = start_job(twins, [worker], replicas=1)
     passed = Settlement(number=1, worker=worker, steps=1, outcome=Outcome.PASSED)
     for stranger in (twins.judge.chain, twins.submitter.chain, twins.workers[worker].chain):
         assert twins.record(job_id, {FIRST: 3}, sender=stranger) == "NotAuthorized"
@@ -243,7 +243,7 @@ def test_only_the_jobs_verifier_records_and_settles_and_only_while_it_is_admitte
 
 def test_one_stake_stands_behind_all_leases_and_a_slash_takes_its_full_amount(twins: TwinChains) -> None:
     (cheat,) = twins.add_workers(1)
-    job_id, other_job = start_swarm(twins, []), start_swarm(twins, [])
+    job_id, other_job = start_job(twins, []), start_job(twins, [])
     leases = [LeaseId(0, number) for number in range(1, 5)]
     for lease in leases:
         assert twins.claim(job_id, 0, cheat) is None
@@ -265,7 +265,7 @@ def test_a_job_lists_each_account_once_in_the_order_of_the_first_claims(
 ) -> None:
     monkeypatch.setattr("sentinel_market.network.chain.reader.PAGE_SIZE", 2)
     workers = twins.add_workers(3)[::-1]
-    job_id = start_swarm(twins, [])
+    job_id = start_job(twins, [])
     for number, worker in enumerate([*workers, workers[0]], 1):
         assert twins.claim(job_id, 0, worker) is None
         twins.record(job_id, {LeaseId(0, number): 1}, dropped=(LeaseId(0, number),))
@@ -279,8 +279,8 @@ def test_a_job_lists_each_account_once_in_the_order_of_the_first_claims(
 def test_random_moves_have_the_same_outcome_and_all_money_leaves_the_escrow(twins: TwinChains, seed: int) -> None:
     twins.add_workers(2, 2 * STAKE + DEPOSIT)
     twins.add_workers(3, 4 * STAKE)
-    pipelines = start_swarm(twins, [], stages=2)
-    other = start_swarm(twins, [], replicas=1 + seed % 2, stages=2 - seed % 2)
+    pipelines = start_job(twins, [], stages=2)
+    other = start_job(twins, [], replicas=1 + seed % 2, stages=2 - seed % 2)
     player = RandomPlayer(twins, seed)
 
     for move in range(1, 151):

@@ -18,6 +18,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import SENTENCES, Cause
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -29,6 +30,7 @@ from testbed.machines import MACHINES
 from testbed.market import STAKE, Market, Program, make_spec, run_market
 from testbed.models import cpu_class
 from tests.integration.programs.checks import assert_complete, dropped_accounts, read_wait
+from tests.integration.programs.misbehavior import ROUND_SECONDS
 from tests.unit.submitter.support import chat_rows
 from worker.trainer import StageTrainer
 
@@ -44,7 +46,7 @@ def impatient_market(localnet: LocalNet, tmp_path: Path) -> Iterator[Market]:
 
 
 def start_sleeper(market: Market, party: Party, *, cursor: int, wake: threading.Event) -> Program:
-    """Start a worker that is suspended at a step until `wake` is set: it neither computes nor keeps contact."""
+    """Start a worker that is suspended in a round until `wake` is set: it neither computes nor keeps contact."""
     is_suspended = threading.Event()
 
     class Trainer(StageTrainer):
@@ -125,10 +127,11 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
 def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     impatient_market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    market, spec, wake = impatient_market, make_spec(model, steps=3), threading.Event()
+    market, wake = impatient_market, threading.Event()
+    spec = make_spec(model, steps=3, rounds=RoundsSection(steps=2, seconds=ROUND_SECONDS))
     job_id = market.post(spec, market.start_verifier().party)
     party = market.net.party(stake=STAKE)
-    folder = start_sleeper(market, party, cursor=1, wake=wake).participant.directory / job_id
+    folder = start_sleeper(market, party, cursor=2, wake=wake).participant.directory / job_id
     try:
         market.wait_until(lambda: short_address(party.account) in read_wait(market, job_id))
         market.wait_until(lambda: market.chain.market.get_lease(job_id, FIRST).dropped)
@@ -139,7 +142,7 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     def worker_log() -> str:
         return "\n".join(record.getMessage() for record in caplog.records if record.name.startswith("worker"))
 
-    market.wait_until(lambda: "keeps its deposit" in worker_log())  # The dropping record has paid its first step.
+    market.wait_until(lambda: "keeps its deposit" in worker_log())  # A record has paid its first round.
     assert SENTENCES[Cause.LOST_CONTACT] in worker_log()
     assert market.chain.vault.get_account(party.account).stake == STAKE
 

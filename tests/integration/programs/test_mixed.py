@@ -1,4 +1,4 @@
-"""A live swarm whose workers have two native classes, of which the verifier has one."""
+"""A live job whose workers have two native classes, of which the verifier has one."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from testbed.localnet import UNIT, LocalNet, Party
 from testbed.market import DEPOSIT, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
 from testbed.models import load_test_model
 from tests.integration.programs.checks import read_wait
+from tests.integration.programs.misbehavior import ROUND_SECONDS, qualify
 
 pytestmark = pytest.mark.chain
 
@@ -54,11 +55,12 @@ def stay_silent(market: Market, job_id: str, attacker: Party) -> None:
 
 
 def leave_and_claim(market: Market, job_id: str, attacker: Party) -> None:
-    """Stay in contact, and begin a new lease before the timeout."""
+    """Get on the roster, stay in contact, and begin a new lease before the timeout."""
     with Presence(market.start(attacker, lambda _: None).participant, job_id, "worker") as presence:
         first = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
         presence.set("working")
-        market.wait_until(lambda: any(seen.status.awaited for seen in presence.statuses))
+        qualify(market, job_id, attacker, first)
+        market.wait_until(lambda: market.job(job_id).rounds > 1)
         market.net.advance_time(market.chain.deployment.min_hold_period)
         attacker.chain.market.leave_slot(job_id, first)
         second = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
@@ -92,7 +94,7 @@ def test_stalling_costs_the_attacker_at_least_a_tenth_of_the_loss(
     """The verifier loses the gas of the records, and a round's pay for each stall. With `-s`, it prints both sides."""
     with run_market(localnet, tmp_path, contact_seconds=10) as market:
         verifier, attacker = market.start_verifier().party, market.party()
-        spec = make_spec(model, rounds=RoundsSection(steps=2, step_seconds=8, timeout_seconds=1))
+        spec = make_spec(model, rounds=RoundsSection(steps=2, seconds=ROUND_SECONDS, step_seconds=8, timeout_seconds=1))
         job_id = market.post(spec, verifier)
         market.wait_for_acceptance(job_id)
         start = market.job(job_id).block

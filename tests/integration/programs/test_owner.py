@@ -68,7 +68,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
             return not (market.job(job_id).holders or market.client.get_listings() or processes[-1]._children)
 
         def assert_paid_in_full(number: int) -> None:
-            steps = 1 + max(signed.message.cursor for signed in market.messages(job_id, UpdateMessage))
+            steps = sum(signed.message.steps for signed in market.messages(job_id, UpdateMessage))
             market.wait_for_steps(job_id, steps)
             lease = market.chain.market.get_lease(job_id, LeaseId(0, number))
             assert lease.earned
@@ -85,12 +85,12 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         assert listing.machine.uplink == 4 * 10**6
         assert listing.machine.max_downlink == 4 * 10**6
 
-        # It stays beyond the minimum hold while its first step is on its way.
+        # It leaves its slot, but is not idle while its first update is on its way.
         switch.pause()
         market.net.advance_time(10)
         market.wait_until(lambda: not market.client.get_listings())
+        market.wait_until(lambda: not market.job(job_id).holders)
         assert not may_upload.wait(2)
-        assert market.job(job_id).holders
         assert not switch.is_idle
         may_upload.set()
         market.wait_until(lambda: switch.is_idle)

@@ -11,13 +11,13 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.estimates import machines
 from sentinel_market.node.measurement import measure_machine
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.submitter import Client, Options
+from sentinel_market.submitter.quoting.job_time import worker_seconds
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
 from testbed.localnet import UNIT, LocalNet
@@ -39,11 +39,11 @@ def make_policy(hourly_price: int, **changes: Any) -> JobPolicy:
 def test_a_worker_that_suits_the_terms_gets_the_slot_and_the_job_costs_its_quote(
     market: Market, tmp_path: Path
 ) -> None:
-    cheap = market.start_worker(policy=make_policy(UNIT))
-    for policy in (make_policy(2 * UNIT), make_policy(UNIT // 2, max_stake=1)):
+    cheap = {run.party.account: run for run in (market.start_worker(policy=make_policy(UNIT)) for _ in range(2))}
+    for policy in (make_policy(10_000 * UNIT), make_policy(UNIT // 2, max_stake=1)):
         market.start_worker(policy=policy)
     market.start_verifier(policy=make_policy(UNIT, private_submitters=(ANY_SUBMITTER,)))
-    market.wait_until(lambda: len(market.client.get_listings()) == 4)
+    market.wait_until(lambda: len(market.client.get_listings()) == 5)
     settings = Settings(home=tmp_path, network_file=tmp_path / "network.json", password=PasswordSource(value="x"))
     network = replace(market.net.network, coordinator=market.coordinator.url)
     network.save(settings.network_file)
@@ -58,16 +58,16 @@ def test_a_worker_that_suits_the_terms_gets_the_slot_and_the_job_costs_its_quote
 
     holder = job.slots[0].newest
     assert holder is not None
-    assert holder.worker == cheap.party.account
-    asked = rates.step_price(UNIT, machines.worker_seconds(quote.spec, CPU))
+    assert holder.worker in cheap
+    asked = rates.step_price(UNIT, worker_seconds(quote.spec, quote.workload))
     assert job.terms.price == quote.terms.price == int(1.25 * asked)
     assert job.paid == 4 * (job.terms.price + job.terms.verifier_price) + job.terms.start_fee
     assert market.chain.token.balance_of(account) == UNIT - job.paid - job.paid * 2 // 100 >= UNIT - quote.budget
 
-    cheap.stop()
+    cheap[holder.worker].stop()
     # A listing that is not deleted stays for at least 90 more seconds.
     market.wait_until(
-        lambda: cheap.party.account not in [listing.account for listing in market.client.get_listings()], timeout=60
+        lambda: holder.worker not in [listing.account for listing in market.client.get_listings()], timeout=60
     )
 
 
@@ -78,10 +78,11 @@ def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(
     with run_market(localnet, tmp_path, gas_price=3 * UNIT // 100) as market:
         verifier = market.start_verifier(policy=make_policy(UNIT // 100)).party
         spec = make_spec(model, steps=1000, rounds=RoundsSection(steps=20))
+        short_rounds = make_spec(model, steps=1000, rounds=RoundsSection(steps=1))
         understated = replace(spec, data=replace(spec.data, mean_length=1))
         wallet = market.chain.token.balance_of(market.submitter.account)
         refused = {
-            "price of a step": market.post(replace(spec, rounds=RoundsSection(steps=1)), verifier, start_fee=UNIT),
+            "price of a step": market.post(short_rounds, verifier, start_fee=UNIT),
             "start fee": market.post(spec, verifier, start_fee=1),
             "it states 1": market.post(understated, verifier, start_fee=UNIT),
         }

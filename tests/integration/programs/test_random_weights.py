@@ -25,6 +25,7 @@ pytestmark = pytest.mark.chain
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.usefixtures("full_first_round")
 def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, tmp_path: Path) -> None:
     folder = tmp_path / "untrained"
     folder.mkdir()
@@ -40,7 +41,7 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
 
     assert_complete(market, spec, records)
     assert not dropped_accounts(market, records)
-    assert [len(record.work) for record in records if record.work] == [4] * 8  # So these are a local run's rounds.
+    assert [len(record.work) for record in records if record.work] == [4] * 4
     market.wait_until(lambda: 16 in [signed.message.steps for signed in market.messages(job_id, ValidationLossMessage)])
     nats = {
         signed.message.steps: signed.message.loss / 1e6 for signed in market.messages(job_id, ValidationLossMessage)
@@ -50,13 +51,13 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
 
 @pytest.mark.live
 @pytest.mark.soak
-@pytest.mark.parametrize("kind", ["local steps", "portable", "pipeline"])
-def test_a_swarm_pretrains_a_mixture_of_experts(market: Market, tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["native", "portable", "pipeline"])
+def test_a_job_pretrains_a_mixture_of_experts(market: Market, tmp_path: Path, kind: str) -> None:
     folder = tmp_path / "mixture"
     folder.mkdir()
     changes = {"tie_word_embeddings": False, "num_experts": 8, "router_aux_loss_coef": 0.01}
     (folder / "config.json").write_text(json.dumps(ALL_CONFIGS["qwen3-moe"] | changes))
-    settings: dict[str, Any] = {"local_steps": 3, "optimizer": "muon", "rounds": RoundsSection(steps=3)}
+    settings: dict[str, Any] = {"optimizer": "muon", "rounds": RoundsSection(steps=3)}
     if kind == "portable":
         settings["compute_class"] = portable_class()
     elif kind == "pipeline":

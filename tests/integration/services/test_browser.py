@@ -245,7 +245,7 @@ def test_all_views_follow_a_live_network(
     browser.run("search", "99")
     browser.run("waitForText", "There is no job with this number.")
     browser.run("search", "2")
-    browser.run("waitForText", "The loss curve appears with the first step")
+    browser.run("waitForText", "The loss curve appears with the first round")
     for program in market.programs:
         program.participant.stopping.set()
     market.coordinator.stop()
@@ -257,9 +257,10 @@ def test_all_views_follow_a_live_network(
     browser.run("assertNoProblems")
 
 
-def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
-    verifier, worker, url = market.verifier(), market.party(), market.coordinator.url
-    job_id = market.post(make_spec(LARGE_MODEL, steps=1000, rounds=RoundsSection(steps=50)), verifier)
+def test_a_job_of_one_worker_shows_a_stall_a_drop_and_its_success(market: Market, browser: Browser) -> None:
+    verifier, worker, successor, url = market.verifier(), market.party(), market.party(), market.coordinator.url
+    spec = make_spec(LARGE_MODEL, steps=200, rounds=RoundsSection(steps=50, seconds=100, step_seconds=10))
+    job_id = market.post(spec, verifier)
     accept_job(job_id, verifier)
 
     def record(roster: LeaseId, *dropped: LeaseId) -> None:
@@ -284,15 +285,26 @@ def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
     browser.run("search", worker.account)
     browser.run("waitForText", "Recent drops", "No longer stored")
     browser.run("checkLayout", "account-dropped")
+
+    lease = successor.chain.market.claim_slot(job_id, 0, successor.account)
+    record(lease)
+    for steps in (50, 50, 35, 50):
+        close_round(job_id, verifier, lease, steps)
+    browser.run("search", "1")
+    browser.run("waitForText", "185 of 200", "last 5 rounds", "50 steps", "Merged", "Workers' pay")
+    browser.run("checkLayout", "job-one-worker", 1)
+    close_round(job_id, verifier, lease, 15, last=True)
+    browser.run("waitForText", "Finished", "The job is a success, because the pay for 200 of 200 steps was released.")
     browser.run("assertNoProblems")
 
 
 @pytest.mark.parametrize(("stages", "replicas", "local_steps"), [(4, 8, 1), (1, 16, 400)])
-def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
+def test_a_job_shows_the_steps_and_the_outcome_of_each_slot(
     market: Market, browser: Browser, *, stages: int, replicas: int, local_steps: int
 ) -> None:
     verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
-    spec = make_spec(LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps)
+    shape = {"stages": stages, "replicas": replicas, "local_steps": local_steps}
+    spec = make_spec(LARGE_MODEL, steps=160 * local_steps, precision="bf16", compute_class=GPU_CLASS, **shape)
     job_id = market.post(spec, verifier)
     record = accept_job(job_id, verifier)
     holders = {
@@ -340,7 +352,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     browser.run("waitForText", "Workers' pay", "Not due yet", "computing", "waiting")
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
-    browser.run("checkLayout", "swarm", 2)
+    browser.run("checkLayout", "replicas", 2)
     browser.run("assertNoProblems")
 
 
@@ -366,7 +378,7 @@ def test_a_tainted_job_names_its_false_update_and_the_last_checkpoint_before_it(
 
 
 def make_run_spec() -> JobSpec:
-    """Return a swarm of 16 slots that trains on 10 billion tokens."""
+    """Return a job of 16 slots that trains on 10 billion tokens."""
     rounds = RoundsSection(steps=400, seconds=3600, step_seconds=60)
     training = {"batch_size": 64, "local_steps": 400, "precision": "bf16", "learning_rate": 0.0004}
     spec = make_spec(SMALL_MODEL, steps=76_294, replicas=16, num_audits=0, rounds=rounds, **training)

@@ -23,7 +23,7 @@ from testbed.localnet import Party
 from testbed.servers import Seaweed
 from testbed.small_job import make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
-from tests.integration.coordinator.test_swarm import Swarm
+from tests.integration.coordinator.test_rounds import Replicas
 from tests.support.open_runs import open_pool, pledge
 
 pytestmark = pytest.mark.s3
@@ -36,35 +36,35 @@ def store_url(seaweed: Seaweed) -> str | None:
 
 
 @pytest.fixture
-def swarm(parties: Parties, seaweed: Seaweed, tmp_path: Path, store_url: str | None) -> Iterator[Swarm]:
+def replicas(parties: Parties, seaweed: Seaweed, tmp_path: Path, store_url: str | None) -> Iterator[Replicas]:
     network = replace(parties.net.network, store_url=store_url)
     with closing(Server(parties, RunningCoordinator(network, tmp_path, blobs=seaweed.create_prefix()))) as server:
-        yield Swarm(parties, server)
+        yield Replicas(parties, server)
 
 
-def upload(swarm: Swarm, party: Party) -> str:
-    return swarm.server.client(party).put_blob(swarm.job.id, secrets.token_bytes(SIZE))
+def upload(replicas: Replicas, party: Party) -> str:
+    return replicas.server.client(party).put_blob(replicas.job.id, secrets.token_bytes(SIZE))
 
 
-def request_blob(swarm: Swarm, party: Party, digest: str) -> httpx.Response:
-    url = f"{swarm.server.url}/jobs/{swarm.job.id}/blobs/{digest}?redirect=true"
-    return httpx.get(url, headers=swarm.server.headers(party), trust_env=False, timeout=60)
+def request_blob(replicas: Replicas, party: Party, digest: str) -> httpx.Response:
+    url = f"{replicas.server.url}/jobs/{replicas.job.id}/blobs/{digest}?redirect=true"
+    return httpx.get(url, headers=replicas.server.headers(party), trust_env=False, timeout=60)
 
 
-def count_bytes_of_a_round(swarm: Swarm, store_url: str | None) -> int:
+def count_bytes_of_a_round(replicas: Replicas, store_url: str | None) -> int:
     """Let three workers download a merged update and a checkpoint. Return the bytes that the coordinator has sent."""
-    job = swarm.job
-    state, merged = upload(swarm, swarm.verifier), upload(swarm, swarm.verifier)
+    job = replicas.job
+    state, merged = upload(replicas, replicas.verifier), upload(replicas, replicas.verifier)
     manifest = CheckpointManifest(stages=(state,), updates=(merged,))
-    swarm.send(0)
-    swarm.close_round(swarm.client.put_blob(job.id, manifest.to_bytes()), 0)
-    network = replace(job.parties.net.network, coordinator=swarm.server.url, store_url=store_url)
+    replicas.send(0)
+    replicas.close_round(replicas.client.put_blob(job.id, manifest.to_bytes()), 0)
+    network = replace(job.parties.net.network, coordinator=replicas.server.url, store_url=store_url)
     with closing(ChainClient.connect(network)) as chain:
-        for worker in swarm.workers:
+        for worker in replicas.workers:
             with connect_coordinator(chain, worker.key, account=worker.account) as client:
                 assert client.get_blob(job.id, merged, max_bytes=SIZE)
                 assert client.get_blob(job.id, state, max_bytes=SIZE)
-    return count_sent_bytes(swarm.server)
+    return count_sent_bytes(replicas.server)
 
 
 def count_sent_bytes(server: Server) -> int:
@@ -73,21 +73,21 @@ def count_sent_bytes(server: Server) -> int:
     return sum(int(float(line.removeprefix(counter))) for line in lines if line.startswith(counter))
 
 
-def test_no_merged_update_leaves_through_the_coordinator(swarm: Swarm, store_url: str) -> None:
-    assert count_bytes_of_a_round(swarm, store_url) == 0
+def test_no_merged_update_leaves_through_the_coordinator(replicas: Replicas, store_url: str) -> None:
+    assert count_bytes_of_a_round(replicas, store_url) == 0
 
 
 @pytest.mark.parametrize("store_url", [None])
-def test_without_a_public_store_the_coordinator_sends_everything(swarm: Swarm) -> None:
-    assert count_bytes_of_a_round(swarm, None) == 6 * SIZE
+def test_without_a_public_store_the_coordinator_sends_everything(replicas: Replicas) -> None:
+    assert count_bytes_of_a_round(replicas, None) == 6 * SIZE
 
 
-def test_a_member_with_an_older_manifest_is_not_redirected(swarm: Swarm) -> None:
-    assert count_bytes_of_a_round(swarm, None) == 6 * SIZE
+def test_a_member_with_an_older_manifest_is_not_redirected(replicas: Replicas) -> None:
+    assert count_bytes_of_a_round(replicas, None) == 6 * SIZE
 
 
-def test_an_unpaid_blob_gets_no_url(swarm: Swarm) -> None:
-    assert request_blob(swarm, swarm.workers[0], upload(swarm, swarm.verifier)).status_code == 403
+def test_an_unpaid_blob_gets_no_url(replicas: Replicas) -> None:
+    assert request_blob(replicas, replicas.workers[0], upload(replicas, replicas.verifier)).status_code == 403
 
 
 def test_a_workers_update_comes_from_the_store_despite_cuts_and_an_expired_url(
@@ -125,28 +125,28 @@ def test_a_workers_update_comes_from_the_store_despite_cuts_and_an_expired_url(
             assert count_sent_bytes(server) == 0
 
 
-def test_no_url_lets_an_organizer_or_a_backer_read_an_unpaid_update(parties: Parties, swarm: Swarm) -> None:
+def test_no_url_lets_an_organizer_or_a_backer_read_an_unpaid_update(parties: Parties, replicas: Replicas) -> None:
     organizer, backer, worker = parties.submitter, parties.outsider, parties.workers[0]
     pools = organizer.cold_chain.pools
     number = open_pool(parties.net, organizer, parties.verifier)
     pledge(backer, number, pools.get_pool(number).target)
-    swarm.job = job = PostedJob(parties, pools.post_job(number), make_spec())
+    replicas.job = job = PostedJob(parties, pools.post_job(number), make_spec())
     job.accept()
     lease = job.claim(worker, 0)
-    own, unpaid = upload(swarm, organizer), upload(swarm, worker)
-    swarm.server.post(worker, job.update(lease, unpaid))
-    secret = swarm.client.get_blob(job.id, unpaid, max_bytes=SIZE)[:32]
+    own, unpaid = upload(replicas, organizer), upload(replicas, worker)
+    replicas.server.post(worker, job.update(lease, unpaid))
+    secret = replicas.client.get_blob(job.id, unpaid, max_bytes=SIZE)[:32]
 
     def fetch(url: httpx.URL, target: str, method: str = "GET", headers: dict[str, str] | None = None) -> bytes:
         with closing(http.client.HTTPConnection(url.host, url.port, timeout=60)) as store:  # It sends `..` as it is.
             store.request(method, target, headers=headers or {})
             return store.getresponse().read()
 
-    allowed = httpx.URL(request_blob(swarm, swarm.verifier, unpaid).headers["Location"])
+    allowed = httpx.URL(request_blob(replicas, replicas.verifier, unpaid).headers["Location"])
     assert secret in fetch(allowed, allowed.raw_path.decode())
     for party in (organizer, backer):
-        assert request_blob(swarm, party, unpaid).status_code == 403
-        url = httpx.URL(request_blob(swarm, party, own).headers["Location"])
+        assert request_blob(replicas, party, unpaid).status_code == 403
+        url = httpx.URL(request_blob(replicas, party, own).headers["Location"])
         signed = url.raw_path.decode()
         names = (
             unpaid,
@@ -164,9 +164,9 @@ def test_no_url_lets_an_organizer_or_a_backer_read_an_unpaid_update(parties: Par
         assert secret not in fetch(url, signed, headers={"X-Amz-Copy-Source": allowed.path})
 
 
-def test_a_url_reads_one_blob_for_a_short_time(swarm: Swarm) -> None:
-    digest, other = upload(swarm, swarm.verifier), upload(swarm, swarm.verifier)
-    url = request_blob(swarm, swarm.verifier, digest).headers["Location"]
+def test_a_url_reads_one_blob_for_a_short_time(replicas: Replicas) -> None:
+    digest, other = upload(replicas, replicas.verifier), upload(replicas, replicas.verifier)
+    url = request_blob(replicas, replicas.verifier, digest).headers["Location"]
     assert httpx.URL(url).params["X-Amz-Expires"] == "120"
     with httpx.Client(trust_env=False, timeout=60) as stranger:
         assert stranger.get(url).status_code == 200

@@ -28,7 +28,7 @@ class Backer:
 
     def __init__(self, page: Browser, running: Market, *other_wallets: str) -> None:
         self.page = page
-        self.contracts = running.net.network.contracts
+        self.contracts = running.net.network.contracts | {"Pool": running.chain.pools.get_pool(1).account}
         self.secret = secrets.token_hex(32)
         self.account = SigningKey(bytes.fromhex(self.secret)).address
         page.run("installWallet", self.secret, ["Test wallet", *other_wallets])
@@ -41,9 +41,9 @@ class Backer:
     def approve(self, typed: str, amount: int) -> None:
         """Start a pledge, and stop when the wallet asks for its second signature."""
         self.page.run("pledge", typed)
-        self.expect("Token", "approve", self.contracts["Pools"], amount)
+        self.expect("Token", "approve", self.contracts["Pool"], amount)
         self.page.run("decide", True)
-        self.expect("Pools", "pledge", 1, amount)
+        self.expect("Pool", "pledge", amount)
 
     def pledge(self, typed: str, amount: int) -> None:
         self.approve(typed, amount)
@@ -52,7 +52,7 @@ class Backer:
 
     def refund(self, button: str, amount: int) -> None:
         self.page.run("clickButton", button)
-        self.expect("Pools", "refund", 1)
+        self.expect("Pool", "refund")
         self.page.run("decide", True)
         self.page.run("waitForText", f"{exact_amount(amount)} has returned to your wallet.")
 
@@ -62,7 +62,7 @@ def test_a_wallet_pledges_and_gets_refunds_and_no_mishap_costs_tokens(market: Ma
     network, token = market.net.network, market.chain.token
     open_pool(market.net, market.submitter, market.verifier())
     backer = Backer(browser, market, f"\u202e{MARKUP}" + "W" * 5000, "\ufdfd" * 99)
-    browser.run("waitForText", network.contracts["Pools"], "no ownership", "never refunded", "cannot be compared")
+    browser.run("waitForText", backer.contracts["Pool"], "no ownership", "never refunded", "cannot be compared")
     browser.run("assertHarmless")
     browser.run("checkLayout", "wallet-hostile")
 

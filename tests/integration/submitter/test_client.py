@@ -30,6 +30,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
+from sentinel_market.protocol.rounds import max_record_seconds
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobHandle, JobRefusedError, Options, Quote
@@ -265,7 +266,7 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
 def test_one_command_continues_a_job_whose_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
-    job = sam.client.post(sam.quote(Options(steps=20, num_audits=0)))
+    job = sam.client.post(sam.quote(Options(steps=20, local_steps=2, num_audits=0)))
     job_id = job.history().job.id
     assert market.job(job_id).is_accepted
     market.start_worker()
@@ -285,7 +286,9 @@ def test_one_command_continues_a_job_whose_verifier_is_gone(sam: Submitter) -> N
     assert "sentinel job close 1" in " ".join(output.split())
     market.net.advance_time(market.chain.deployment.grace_period)
     sentinel("job", "close", "1")
-    assert sam.wallet() == FUNDS - sam.client.job(1).cost().total - sam.client.job(2).cost().total
+    books = job.history().books
+    assert books.held == earlier.recorded_steps * earlier.terms.price  # Only the network's owner can decide it now.
+    assert sam.wallet() == FUNDS - books.held - books.unspent - job.cost().total - sam.client.job(2).cost().total
 
 
 def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -420,8 +423,10 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sentinel_market.submitter.job_handle._CHECK_FILES_SECONDS", 0)
-    job_id = sam.post().history().job.id
+    history = sam.post().history()
+    job_id = history.job.id
     accept_job(job_id, sam.verifier)
+    sam.worker.chain.market.claim_slot(job_id, 0, sam.worker.account)  # Without a worker, no record is due.
 
     def record_nothing() -> None:
         job = sam.market.job(job_id)
@@ -432,7 +437,7 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
     follower = sam.client.job(1).follow(interval=0)
     assert "stalled" not in str(next(follower))
     sam.coordinator.stop()
-    sam.market.net.advance_time(900)
+    sam.market.net.advance_time(2 * max_record_seconds(history.spec, sam.market.chain.network.contact_seconds))
     stalled = next(follower)
     assert "stalled" in str(stalled)
     assert "does not answer" in str(stalled)
@@ -447,7 +452,7 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
 
 @pytest.mark.soak
 @pytest.mark.live
-def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
+def test_a_job_trains_on_shards_that_are_uploaded_after_its_acceptance(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sentinel_market.engine.config.spec.SHARD_TOKENS", 1024)
@@ -481,9 +486,8 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
 @pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
 @pytest.mark.usefixtures("small_shards")
 def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(sam: Submitter) -> None:
-    shape = {"steps": 10, "seq_len": 64, "batch_size": 4}
+    shape = {"steps": 10, "local_steps": 1, "seq_len": 64, "batch_size": 4}
     market, quote = sam.market, sam.quote(Options(**shape))
-    assert quote.terms.deadline > MAX_IDLE_SECONDS
     market.start_verifier(sam.verifier)
     job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
@@ -522,7 +526,7 @@ def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
 @pytest.mark.usefixtures("small_shards")
 def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(sam: Submitter) -> None:
     market = sam.market
-    quote = sam.quote(Options(steps=10, seq_len=64, batch_size=4))
+    quote = sam.quote(Options(steps=10, local_steps=1, seq_len=64, batch_size=4, deadline_hours=48))
     market.start_verifier(sam.verifier)
     job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
@@ -555,13 +559,13 @@ def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(s
 @pytest.mark.live
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
-@pytest.mark.parametrize("shape", [{"stages": 2}, {"replicas": 2, "local_steps": 2}], ids=["pipeline", "swarm"])
+@pytest.mark.parametrize("shape", [{"stages": 2}, {"replicas": 2}], ids=["pipeline", "replicas"])
 @pytest.mark.usefixtures("small_shards")
 def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submitter, shape: dict[str, int]) -> None:
     market = sam.market
     second = market.party()
     sam.publish(second, "worker")
-    quote = sam.quote(Options(steps=16, seq_len=64, batch_size=4, audit="all", **shape))
+    quote = sam.quote(Options(steps=16, seq_len=64, batch_size=4, local_steps=2, audit="all", **shape))
     market.start_verifier(sam.verifier)
     job_id = sam.post(quote).history().job.id
     market.wait_for_acceptance(job_id)
@@ -600,7 +604,7 @@ def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
 @pytest.mark.live
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("full_first_round")
-def test_a_swarm_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_run(sam: Submitter) -> None:
+def test_a_job_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_run(sam: Submitter) -> None:
     second = sam.market.party()
     sam.publish(second, "worker")
     shape = {"replicas": 2, "local_steps": 2, "steps": 12, "method": "full", "optimizer": "muon"}
@@ -671,7 +675,7 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
 @pytest.mark.live
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("full_first_round")
-def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
+def test_a_job_of_two_replicas_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
     second = sam.market.party()
     sam.publish(second, "worker")
     shape = {"replicas": 2, "local_steps": 2, "steps": 10}
@@ -713,7 +717,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
 @pytest.mark.soak
 @pytest.mark.live
 @pytest.mark.timeout(600)
-def test_one_replica_with_local_steps_is_a_swarm_with_the_bits_of_its_local_run(sam: Submitter) -> None:
+def test_a_job_of_one_replica_has_the_bits_of_its_local_run(sam: Submitter) -> None:
     shape = {"local_steps": 4, "steps": 14}
     quote = sam.quote(Options(**shape, round_seconds=300))
     sam.market.start_verifier(sam.verifier)
@@ -738,9 +742,8 @@ def test_one_replica_with_local_steps_is_a_swarm_with_the_bits_of_its_local_run(
 
     sam.market.wait_until(lambda: len(read_page().get("training_curve", ())) == 4)
     page = read_page()
-    assert page["is_swarm"]
     assert [steps for steps, _ in page["training_curve"]] == [4, 8, 12, 14]
-    assert [item["recorded_steps"]["0"] for item in page["swarm_rounds"]] == [4, 4, 4, 2]
+    assert [item["recorded_steps"]["0"] for item in page["rounds"]] == [4, 4, 4, 2]
 
 
 @pytest.mark.soak
@@ -764,7 +767,8 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     Path("a.txt").write_text(" ".join(map(str, range(300))))
     Path("b.txt").write_text(" ".join(map(hex, range(300))))
     recipe: dict[str, Any] = {"schedule": "wsd", "warmup_steps": 1, "batch_size": 2, "bits": 8, "validation": 0}
-    quote = sam.client.quote("base", "a.txt", Options(**recipe, steps=6, round_steps=2, keep_history=True))
+    recipe["local_steps"] = 2
+    quote = sam.client.quote("base", "a.txt", Options(**recipe, steps=6, round_seconds=300, keep_history=True))
     sam.market.start_verifier(sam.verifier)
     sam.market.start_worker(sam.worker)
     list(sam.post(quote).follow(interval=0.5))
@@ -784,4 +788,4 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     stage = {"data": "b.txt", "seq_len": 64, "steps": 2}
     local = train_locally(plan_continuation(sam.client.read_checkpoint("whole"), stage), "local")
     assert read_state("second").digest() == local.digest()
-    assert local.step == 12
+    assert local.step == 6  # The outer optimizer counts rounds.

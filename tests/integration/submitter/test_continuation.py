@@ -43,7 +43,8 @@ class FirstJob:
         """Pay for more steps, and return the blobs of their checkpoint."""
         job, model = self.sam.market.job(self.id), self.spec.model
         layout = StageLayout(model, 0, 1, get_parameter_specs(model, 0, 1))
-        blobs = with_manifest([Checkpoint.initial(layout, seed=job.rounds, local_steps=1).to_bytes()])
+        state = Checkpoint.initial(layout, seed=job.rounds)
+        blobs = with_manifest([state.to_bytes()], updates=[digest_blob(b"a merged update that is not stored")])
         with self.sam.market.connect(self.sam.verifier) as verifier:
             for blob in blobs if is_stored else blobs[-1:]:
                 verifier.put_blob(self.id, blob)
@@ -80,7 +81,7 @@ def test_a_repeated_command_finishes_the_copy_of_the_checkpoint_that_was_paid_fo
     assert (quote.spec.start.steps, sam.client.job(2).history().spec.start.steps) == (6, 4)
     assert len(quote.data) <= sum(transferred) < len(quote.data) + len(blobs[0]) // 10
     weights, _ = sam.client.job(2).download_start()
-    assert 3 * len(weights) < len(blobs[0])
+    assert 2 * len(weights) < len(blobs[0])
     assert download_checkpoint(sam.client.job(2).history(), 0) == blobs
 
 

@@ -45,7 +45,7 @@ def test_a_pull_over_a_breaking_link_moves_each_byte_once(sam: Submitter) -> Non
             pull_result(history, FOLDER, source=source)
         pull_result(history, FOLDER, source=source)
         assert proxy.num_cuts >= 2
-        assert proxy.received < 0.4 * len(state)
+        assert proxy.received < 0.6 * len(state)
         assert verify_result(FOLDER, sam.market.chain).confirmed_by_chain
 
         pull_result(history, FOLDER, source=source, optimizer=True)

@@ -8,14 +8,14 @@ import pytest
 
 from tests.integration.submitter.test_client import Submitter, sam  # noqa: F401
 from tests.integration.submitter.test_pools import organizer  # noqa: F401
-from tests.integration.submitter.test_successors import SWARM, start_run
+from tests.integration.submitter.test_successors import start_run
 
 pytestmark = [pytest.mark.chain, pytest.mark.live, pytest.mark.soak, pytest.mark.timeout(900)]
 
 
 def test_a_worker_goes_on_from_its_kept_state(organizer: Submitter, caplog: pytest.LogCaptureFixture) -> None:  # noqa: F811
     market = organizer.market
-    job, _ = start_run(organizer, **SWARM, steps=400)
+    job, _ = start_run(organizer, steps=400)
     market.wait_for_steps(job.id, 8)
     organizer.client.job(1).close()
     market.wait_for_settlement(job.id)

@@ -15,7 +15,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause, Trigger
-from sentinel_market.protocol.market import GAP, RoundRecord
+from sentinel_market.protocol.market import GAP, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     Finding,
@@ -46,7 +46,7 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof, open_proof
-from testbed.jobs_on_chain import accept_job, close_round, make_record, make_report, training_losses
+from testbed.jobs_on_chain import accept_job, make_record, make_report, release_all, training_losses
 from testbed.localnet import Party
 from testbed.market import Market, make_spec
 from testbed.models import chats
@@ -56,6 +56,13 @@ pytestmark = pytest.mark.chain
 
 CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, "00" * 32))
 AUDIT_KEY = derive_key(b"secret", "test")
+
+
+def make_lone_record(job: Job, lease: LeaseId, steps: int, **changes: Any) -> RoundRecord:
+    """Return a record of a job of one stage, in which only the first replica has a worker."""
+    num_vacant = job.terms.replicas - 1
+    roster, cursors = (lease, *[GAP] * num_vacant), (job.recorded_steps + steps, *[0] * num_vacant)
+    return make_record(job, lease, steps, roster=roster, cursors=cursors, **changes)
 
 
 class ScriptedJob:
@@ -71,45 +78,55 @@ class ScriptedJob:
         accept_job(self.job_id, self.verifier)
         self.lease = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
         self.checkpoints: list[str] = []
-        first = self.record(0, work=())
-        self.run = plan_round(self.job_id, self.spec, first, market.job(self.job_id).newest_record).replicas[0].run
+        self.record(0, work=())
         self.history = JobHistory(market.chain, market.client, self.job_id)
 
-    def record(self, steps: int, **changes: Any) -> RoundRecord:
-        """Close a round with a checkpoint of its own."""
+    def record(self, steps: int, update: Signed[UpdateMessage] | None = None, **changes: Any) -> RoundRecord:
+        """Close a round with a checkpoint of its own. Its pay stays held."""
         blob = Checkpoint.initial(self.model, seed=len(self.checkpoints)).to_bytes()
         manifest = CheckpointManifest(stages=(self.market.client.put_blob(self.job_id, blob),))
         self.checkpoints.append(self.market.client.put_blob(self.job_id, manifest.to_bytes()))
-        if self.spec.is_swarm:
-            changes |= {"roster": (self.lease, GAP), "cursors": (steps, 0)}
-        return close_round(self.job_id, self.verifier, self.lease, steps, checkpoint=self.checkpoints[-1], **changes)
+        record = make_lone_record(self.market.job(self.job_id), self.lease, steps, checkpoint=self.checkpoints[-1])
+        if update:
+            record = replace(record, work=(replace(record.work[0], newest_update=update.digest),))
+        self.newest_record = replace(record, **changes)
+        self.verifier.chain.market.close_round(self.newest_record)
+        return self.newest_record
+
+    def train(self, steps: int, *, loss: int = 5, is_proven: bool = False, **changes: Any) -> RoundRecord:
+        """Publish an update, optionally its proof, and its record."""
+        update = self.update(loss)
+        if is_proven:
+            self.prove(update)
+        return self.record(steps, update, **changes)
 
     def publish(self, party: Party, message: Message) -> None:
         with self.market.connect(party) as client:
             client.post_message(self.job_id, sign_message(party.key, message).envelope)
 
-    def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> Signed[UpdateMessage]:
+    def update(self, loss: int, *, signer: Party | None = None, **changes: Any) -> Signed[UpdateMessage]:
+        """Publish an update of the open round."""
+        (replica,) = plan_round(self.job_id, self.spec, self.newest_record, self.newest_record.digest()).replicas
         with self.market.connect(self.worker) as client:
             blob = client.put_blob(self.job_id, b"update")
         message = UpdateMessage(
             job=self.job_id,
             worker=self.lease,
-            run=run or self.run,
+            run=replica.run,
             replica=0,
-            cursor=cursor,
+            cursor=replica.cursor,
             previous=self.job_id,
             claim=CLAIM,
             blob=blob,
             audit_key=AUDIT_KEY.address,
             loss=to_micronats(loss),
             compute_ms=1,
-        )
+        ).model_copy(update=changes)
         self.publish(signer or self.worker, message)
         return sign_message((signer or self.worker).key, message)
 
-    def prove(self, *cursors: int) -> None:
-        for cursor in cursors:
-            self.publish(self.verifier, make_proof(self.verifier.account, self.update(cursor, 5), AUDIT_KEY))
+    def prove(self, update: Signed[UpdateMessage]) -> None:
+        self.publish(self.verifier, make_proof(self.verifier.account, update, AUDIT_KEY))
 
     def validation(self, record: int, steps: int, loss: int, *, signer: Party | None = None) -> None:
         checkpoint = self.checkpoints[record - 2]
@@ -141,10 +158,10 @@ def test_only_the_first_message_of_the_right_signer_counts(
     script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = script.history
-    script.update(0, 5)
-    script.update(0, 6)
-    script.update(1, 7, run="ee" * 32)
-    script.update(9, 7)
+    script.update(7, run="ee" * 32)
+    script.update(7, cursor=1)
+    update = script.update(5)
+    script.update(6)
     script.validation(2, 0, 4)
     script.validation(2, 0, 800)
     script.validation(2, 7, 1)
@@ -152,7 +169,7 @@ def test_only_the_first_message_of_the_right_signer_counts(
     # A hostile coordinator also lets these through.
     smuggled: list[Any] = []
     monkeypatch.setattr(script, "publish", lambda party, message: smuggled.append(sign_message(party.key, message)))
-    script.update(1, 7, signer=script.verifier)
+    script.update(7, signer=script.verifier)
     script.validation(2, 0, 0, signer=script.worker)
     script.report("a worker may not say this", signer=script.worker)
     page = script.market.client.read_feed(script.job_id)
@@ -161,8 +178,10 @@ def test_only_the_first_message_of_the_right_signer_counts(
     )
 
     history.refresh()
-    assert training_losses(history) == {0: 5.0}
-    assert history.steps_seen == 1
+    assert history.metrics == {}
+    script.record(2, update)
+    history.refresh()
+    assert training_losses(history) == {1: 5.0}
     assert history.findings == []
     assert [(point.steps, point.loss) for point in history.validation] == [(0, 4.0)]
     assert len(history._stated) == 1
@@ -182,13 +201,14 @@ def test_only_the_message_whose_record_is_on_the_chain_explains_a_round(script: 
 
 
 def test_a_report_brings_its_finding_before_any_record(script: ScriptedJob) -> None:
-    script.record(3)
-    script.prove(0)
+    script.train(2, is_proven=True)
+    script.train(2)
+    script.train(1)
     script.report("it is false")
     script.history.refresh()
 
     assert [finding.reason for finding in script.history.findings] == ["it is false"]
-    assert [steps.steps for steps in script.history.unaudited] == [((0, 1), (0, 2))]
+    assert [steps.steps for steps in script.history.unaudited] == [((0, 2), (0, 4))]
 
 
 def test_a_strike_out_is_described_and_its_steps_cast_no_doubt_on_the_model(market: Market, base: ModelSection) -> None:
@@ -208,13 +228,13 @@ def test_a_strike_out_is_described_and_its_steps_cast_no_doubt_on_the_model(mark
 
 def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: ScriptedJob, tmp_path: Path) -> None:
     history = script.history
-    for cursor in range(4):
-        script.update(cursor, 5)
-    script.prove(0, 3)
+    script.train(2, is_proven=True)
+    script.train(1)
+    update = script.update(5)
+    script.prove(update)
     history.refresh()
-    script.record(2)
-    script.record(1)
-    script.prove(2)
+    script.record(1, update)
+    script.prove(script.update(5))
     script.explain(
         script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True),
         drops=(Reason(cause=Cause.FAULT, details="it lied"),),
@@ -222,19 +242,17 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
     )
 
     history.refresh()
-    assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]
-    assert list(training_losses(history)) == [0, 1, 2]
-    assert history.steps_seen == 3
+    assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 2),), 3)]
+    assert list(training_losses(history)) == [1, 2, 3]
     assert not history.diverged
     name = short_address(history.leases[script.lease].worker)
     assert describe_incidents(history)[:3] == [
-        f"Step 5: The EMA check flagged worker {name} (l2 is 9.1, and the threshold is 1.2).",
-        f"Step 5: The verifier refused the result of worker {name} (<script>).",
-        f"Record 5: Worker {name} was dropped from slot 0 (it lied), and lost its deposit of 0.010 TEST. "
-        "That discards 1 earlier step without pay.",
+        f"Update 5: The EMA check flagged worker {name} (l2 is 9.1, and the threshold is 1.2).",
+        f"Update 5: The verifier refused the result of worker {name} (<script>).",
+        f"Record 6: Worker {name} was dropped from slot 0 (it lied), and lost its deposit of 0.010 TEST.",
     ]
     names = {history.leases[script.lease].worker: "mallory"}
-    assert describe_incidents(history, names)[0].startswith("Step 5: The EMA check flagged mallory (")
+    assert describe_incidents(history, names)[0].startswith("Update 5: The EMA check flagged mallory (")
     write_report(history, tmp_path / "report.html")
     assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
     assert "<script>" not in (tmp_path / "report.html").read_text()
@@ -244,11 +262,10 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script: ScriptedJob, base: ModelSection, tmp_path: Path
 ) -> None:
     history, market, source = script.history, script.market, RunSources(model=base.name)
-    script.update(0, 5)
-    script.update(1, 4)
+    update = script.update(5)
     script.validation(2, 0, 1)
     history.refresh()
-    script.record(2)
+    script.record(2, update)
     market.coordinator.stop()
     with pytest.raises(CoordinatorUnavailableError):
         history.refresh()
@@ -259,10 +276,9 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     with pytest.raises(CoordinatorUnavailableError, match="does not have the checkpoint"):
         pull_result(history, tmp_path / "result", source=source)
     market.client.put_job_file(script.job_id, script.spec.to_bytes())
-    script.update(2, 3)
-    script.explain(script.record(1, last=True), failure=Reason(cause=Cause.DIVERGED))
+    script.explain(script.train(1, loss=3, last=True), failure=Reason(cause=Cause.DIVERGED))
     history.refresh()
-    assert training_losses(history) == {0: 5.0, 1: 4.0, 2: 3.0}
+    assert training_losses(history) == {1: 5.0, 2: 3.0}
     assert history.diverged
     assert pull_result(history, tmp_path / "result", source=source).best_steps is None
 
@@ -312,7 +328,6 @@ def test_a_complete_job_whose_last_checkpoint_overflows_is_no_success(script: Sc
 
 
 def test_a_job_that_fails_at_its_verifier_has_not_diverged(script: ScriptedJob) -> None:
-    script.prove(0)
     script.explain(script.record(1, last=True), failure=Reason.from_error("its process keeps crashing"))
     script.history.refresh()
     assert not script.history.diverged
@@ -380,28 +395,33 @@ def test_a_job_that_ends_early_gets_its_best_checkpoint(
     assert record.validation_loss is None
 
 
+@pytest.mark.parametrize("audit", ["all", "sample"])
 @pytest.mark.parametrize("is_lazy", [True, False])
 def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
-    script: ScriptedJob, monkeypatch: pytest.MonkeyPatch, is_lazy: bool
+    market: Market, base: ModelSection, monkeypatch: pytest.MonkeyPatch, is_lazy: bool, audit: str
 ) -> None:
+    script = ScriptedJob(market, base, audit=audit)
     history, verifier = script.history, script.verifier
+    update = script.update(5)
     if not is_lazy:
-        script.prove(1)
-    update = script.update(0, 5)
+        script.prove(update)
     others_proof = make_proof(script.worker.account, update, AUDIT_KEY)
     forgeries = [
         others_proof,
         others_proof.model_copy(update={"verifier": verifier.account}),
         make_proof(verifier.account, update, verifier.key),
         make_proof(verifier.account, sign_message(verifier.key, update.message), AUDIT_KEY),
-        make_proof(verifier.account, script.update(0, 5, run="ee" * 32), AUDIT_KEY),
+        make_proof(verifier.account, script.update(5, run="ee" * 32), AUDIT_KEY),
+        make_proof(verifier.account, script.update(6), AUDIT_KEY),
     ]
     page = script.market.client.read_feed(script.job_id)
     smuggled = [sign_message(verifier.key, proof) for proof in forgeries]
-    # The first page is read just before the proofs and the last record arrive.
+    # The first page is read just before the proofs arrive, and the record or settlement that makes them due.
     pages = [replace(page, messages=[]), replace(page, messages=smuggled + page.messages)]
     monkeypatch.setattr(history.coordinator, "read_feed", lambda *_, **__: pages.pop(0))
-    script.record(2, last=True)
+    script.record(2, update, last=audit == "all")
+    if audit == "sample":
+        release_all(script.job_id, verifier)
 
     history.refresh()
 
@@ -410,14 +430,11 @@ def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
     assert len(history.proofs) == (0 if is_lazy else 1)
 
 
-def test_a_receipt_fails_after_any_change_of_its_proofs(
-    script: ScriptedJob, base: ModelSection, tmp_path: Path
-) -> None:
+def test_a_receipt_fails_after_any_change_of_its_proofs(market: Market, base: ModelSection, tmp_path: Path) -> None:
+    script = ScriptedJob(market, base, audit="all")
     folder, verifier, worker = tmp_path / "result", script.verifier, script.worker
-    for cursor in (0, 2, None, 4):
-        if cursor is not None:
-            script.prove(cursor)
-        script.record(2 if cursor == 0 else 1, last=cursor == 4)
+    for index in range(4):
+        script.train(2, is_proven=index != 2, last=index == 3)
     script.history.refresh()
     pull_result(script.history, folder, source=RunSources(model=base.name), record=5)
 

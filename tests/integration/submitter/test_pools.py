@@ -48,6 +48,8 @@ OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums"}
 
 @pytest.fixture
 def organizer(sam: Submitter) -> Submitter:  # noqa: F811
+    """The submitter, on a network with the judge that a pool's job needs. The judge is too dear to be chosen."""
+    sam.publish(sam.market.verifier(), "verifier", cents=50)
     return sam
 
 

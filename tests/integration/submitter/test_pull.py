@@ -12,7 +12,6 @@ from torch import Tensor
 from lab.demo.report import write_report
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.status import Status
@@ -24,35 +23,21 @@ from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.verify import find_changes
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from testbed.jobs_on_chain import accept_job, training_losses
 from testbed.market import Market, make_spec
 from tests.unit.train.output.test_folder import forge_record
-from verifier.rounds.solo import SoloTracker
-from verifier.steps.tracker import StepStatus
 from worker.trainer import StageTrainer
 
 pytestmark = [pytest.mark.chain, pytest.mark.live]
 
 
-class LateCheat(StageTrainer):
-    """Its sixth gradient breaks the rule for norms."""
-
-    def compute_gradient(self, config: TrainingConfig) -> Tensor:
-        return super().compute_gradient(config) * (1000 if self.cursor == 5 else 1)
-
-
-class LocalStepsCheat(StageTrainer):
+class HalvingCheat(StageTrainer):
     """It halves the change of its weights from its second round on."""
 
     def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
         return super().compute_pseudo_gradient(weights) * (0.5 if self.cursor else 1)
-
-
-@pytest.fixture
-def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
-    monkeypatch.setattr(SoloTracker, "run_last_audit", lambda *_: StepStatus.ACCEPTED)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:
@@ -72,8 +57,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
     market.start_worker()
     history = follow(market, market.post(spec, verifier.party))
-    assert list(training_losses(history)) == list(range(10))
-    assert history.steps_seen == 10
+    assert list(training_losses(history)) == [1, 3, 5, 7, 9]
     assert describe_incidents(history) == []
     assert sorted(history.notes) == list(range(2, history.job.rounds + 1))
 
@@ -81,13 +65,13 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     receipt = read_receipt(folder)
     assert run.steps == 10
     assert list(receipt.records) == market.records(history.job.id)
-    assert run.last_loss == training_losses(history)[9]
+    assert (run.first_loss, run.last_loss) == (training_losses(history)[1], training_losses(history)[9])
     assert run.validation_loss == history.validation[-1].loss
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
-    assert [float(row["train/loss"]) for row in rows[-10:]] == list(training_losses(history).values())
-    assert all(float(row["train/grad_norm"]) > 0 for row in rows[-10:])
+    assert [float(row["train/loss"]) for row in rows[1:]] == list(training_losses(history).values())
+    assert all(float(row["train/grad_norm"]) > 0 for row in rows[1:])
     assert float(rows[-1]["eval/loss"]) == run.validation_loss
-    assert rows[-1]["step"] == "10"
+    assert [int(row["step"]) for row in rows] == [0, 2, 4, 6, 8, 10]
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
     check = verify_result(folder, market.chain)
     assert check.problems == ()
@@ -113,7 +97,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
         ({"signers": other_account}, "workers"),
         ({"records": other_record}, "records"),
     ):
-        forged_receipt = receipt.model_copy(update=forged)
+        forged_receipt = receipt.model_copy(update=forged).with_proofs(receipt.proofs)
         forged_receipt.write(folder)
         forge_record(folder, spec=forged_receipt.spec.train_spec)
         assert find_changes(folder) == []
@@ -149,11 +133,12 @@ def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("no_audit_before_records")
 def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base: ModelSection, tmp_path: Path) -> None:
-    verifier, cheat = market.start_verifier(), market.start_worker(trainer=LateCheat)
+    verifier, cheat = market.start_verifier(), market.start_worker(trainer=HalvingCheat)
     market.start_verifier()
-    job_id = market.post(make_spec(base, num_audits=0), verifier.party)
+    # Each update is a pay period, unless the replays fall behind. After the drop, the next worker waits for a round.
+    spec = make_spec(base, num_audits=5, rounds=RoundsSection(steps=2, seconds=15, keep_history=True))
+    job_id = market.post(spec, verifier.party)
     market.wait_for_steps(job_id, 1)
     market.start_worker()
     history = follow(market, job_id)
@@ -165,45 +150,40 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     market.wait_until(is_ruled)
     (unaudited,) = history.unaudited
     assert unaudited.account == cheat.party.account
-    assert unaudited.record == 2
-    assert unaudited.steps == ((0, 1), (0, 2), (0, 3))
-    assert list(training_losses(history)) == list(range(10))
-    assert history.steps_seen == 10
+    assert (0, 2) in unaudited.steps
+    (_, clean_steps), *_ = unaudited.steps
+    assert history.records[unaudited.record - 1].total_steps == clean_steps
+    assert list(training_losses(history)) == [1, 3, 5, 7, 9]
     notes = "\n".join(describe_incidents(history))
-    for words in (
-        "Step 6: Worker",
-        "broke a rule",
-        "discards 1 earlier step",
-        "was slashed by",
-        "pull 1 FOLDER --record 2",
-    ):
+    advice = f"pull 1 FOLDER --record {unaudited.record}"
+    for words in ("The verifier refused", "was slashed by", advice):
         assert words in notes
 
     source = RunSources(model=base.name)
-    assert pull_result(history, tmp_path / "last", source=source).warnings[0] == unaudited.describe(1, history.spec)
+    assert unaudited.describe(1, history.spec) in pull_result(history, tmp_path / "last", source=source).warnings
     assert "**Warning.** " + unaudited.describe(1, history.spec) in (tmp_path / "last" / "README.md").read_text()
     assert unaudited.describe(1, history.spec) in verify_result(tmp_path / "last", market.chain).sentences
     pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
     assert read_receipt(tmp_path / "clean").unaudited == ()
-    assert read_record(tmp_path / "clean").steps == 0
+    assert read_record(tmp_path / "clean").steps == clean_steps
     assert verify_result(tmp_path / "clean", market.chain).confirmed_by_chain
     with pytest.raises(ConfigError, match="record 99; name one from 2 to"):
         pull_result(history, tmp_path / "none", source=source, record=99)
 
     write_report(history, tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
-    for words in ("slashed and banned", "the gradient has the norm", "upheld", "--record 2", "0.10 TEST"):
+    for words in ("slashed and banned", "upheld", advice, show_amount(history.books.released)):
         assert words in page
 
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("full_first_round")
-def test_the_case_of_a_swarms_cheat_is_replayed_and_its_result_needs_no_history(
+def test_the_case_of_a_cheat_is_replayed_and_its_result_needs_no_history(
     market: Market, base: ModelSection, tmp_path: Path
 ) -> None:
     rounds = RoundsSection(steps=2, checkpoint_steps=6)
     verifier, _ = market.start_verifier(), market.start_worker()
-    market.start_worker(trainer=LocalStepsCheat)
+    market.start_worker(trainer=HalvingCheat)
     spec = make_spec(base, steps=12, replicas=2, local_steps=2, audit="all", rounds=rounds)
     history = follow(market, market.post(spec, verifier.party))
     assert list(training_losses(history)) == [3, 5, 7, 9, 11]

@@ -16,7 +16,6 @@ from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import StageLayout
-from sentinel_market.protocol.market import GAP
 from sentinel_market.protocol.messages import Message, RoundMessage, UpdateMessage, ValidationLossMessage, sign_message
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import State, Status
@@ -27,17 +26,17 @@ from sentinel_market.submitter.tune import train_on_network
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.terminal import Terminal
-from testbed.jobs_on_chain import accept_job, make_record, make_report, release_all, settle, slash
+from testbed.jobs_on_chain import accept_job, make_report, release_all, settle, slash
 from tests.integration.submitter.test_client import FUNDS, TUNE, Submitter, sentinel
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
-from tests.integration.submitter.test_history import CLAIM
+from tests.integration.submitter.test_history import CLAIM, make_lone_record
 from tests.integration.submitter.test_pools import OPEN, fill, words
 from tests.unit.train.output.test_folder import forge_record
 
 pytestmark = pytest.mark.chain
 FOLDER = Path("model")
 PASSED, FAILED, _, DAMAGED = Outcome
-SWARM: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True}
+JOB: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True}
 FALSE_UPDATE = "1 recorded update failed its replay"
 
 
@@ -71,11 +70,9 @@ class EndedJob:
                 for blob in with_manifest([state.to_bytes()]):
                     checkpoint = client.put_blob(self.id, blob)
             changes: dict[str, Any] = {"checkpoint": checkpoint, "last": steps == spec.training.steps}
-            if spec.is_swarm:
-                changes |= {"roster": (self.lease, GAP), "cursors": (steps, 0)}
             if not steps:
                 changes["work"] = ()
-            record = make_record(sam.market.job(self.id), self.lease, min(steps, 1), **changes)
+            record = make_lone_record(sam.market.job(self.id), self.lease, min(steps, 1), **changes)
             if steps in left_out:
                 update = self._publish_update(cursor=steps - 1)
                 record = replace(record, work=(replace(record.work[0], newest_update=update),))
@@ -130,16 +127,16 @@ class EndedJob:
         return islice(self.handle.follow(interval=0), 5)
 
 
-def post_swarm(sam: Submitter, **options: Any) -> tuple[Quote, JobHandle]:
-    quote = sam.quote(Options(**SWARM | options))
+def post_job(sam: Submitter, **options: Any) -> tuple[Quote, JobHandle]:
+    quote = sam.quote(Options(**JOB | options))
     return quote, sam.post(quote)
 
 
 def end_pools_job(sam: Submitter, **script: Any) -> EndedJob:
     """Return the first job of a pool whose budget is mostly the workers' pay, so that returned pay buys steps."""
-    sam.add_verifier()  # A pool's swarm needs a judge.
+    sam.add_verifier()  # A pool's job needs a judge.
     options = {"price": "0.5", "verifier": sam.verifier.account, "schedule": "linear", "warmup_steps": 0}
-    quote = sam.quote(Options(**SWARM | OPEN | options))
+    quote = sam.quote(Options(**JOB | OPEN | options))
     fill(sam, quote)
     return EndedJob(sam, sam.post(quote), **script)
 
@@ -160,27 +157,27 @@ def forge_receipt(sam: Submitter, **changes: Any) -> str:
 
 
 def test_a_result_has_no_verdict_before_its_last_settlement_and_a_slash_brings_another_refund(sam: Submitter) -> None:
-    quote, handle = post_swarm(sam)
-    swarm = EndedJob(sam, handle)
+    quote, handle = post_job(sam)
+    job = EndedJob(sam, handle)
     chain, price = sam.market.chain, quote.terms.price
-    reports = swarm.follow()
+    reports = job.follow()
     assert "Settling" in next(reports).wait
     assert "not settled yet" in " ".join(handle.result("early").warnings)
 
-    swarm.settle(PASSED, PASSED, PASSED, FAILED)
+    job.settle(PASSED, PASSED, PASSED, FAILED)
     (last,) = reports
     assert last.verdict.state == "tainted"
     assert "is frozen" in " ".join(last.notes)
     assert "not settled" not in " ".join(handle.result(FOLDER).warnings)
     receipt = read_receipt(FOLDER)
     books = receipt.statement.books
-    assert (books.released, books.frozen) == (chain.vault.get_account(swarm.worker.account).balance, price)
+    assert (books.released, books.frozen) == (chain.vault.get_account(job.worker.account).balance, price)
     assert books.verifier == chain.vault.get_account(sam.verifier.account).balance
     assert sam.wallet() == FUNDS - books.budget + books.refunded
     assert (receipt.audits.owed, receipt.audits.overdue) == (3, 3)
     assert "job close 1` again" in run_job_command("close")
 
-    swarm.slash()
+    job.slash()
     assert handle.close().refunded
     final = handle.history().books
     assert (final.returned, final.frozen, final.unspent) == (price, 0, 0)
@@ -199,7 +196,7 @@ def test_a_result_has_no_verdict_before_its_last_settlement_and_a_slash_brings_a
 
 
 def test_a_job_with_a_false_update_is_nowhere_a_plain_success(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
-    quote, handle = post_swarm(sam, keep_history=False)
+    quote, handle = post_job(sam, keep_history=False)
     EndedJob(sam, handle, losses=(9, 5, 6, 7, 8), left_out=(2, 4)).settle(PASSED, PASSED, FAILED, PASSED)
     for method, result in (("quote", quote), ("require_startable", None), ("post", handle)):
         monkeypatch.setattr(Client, method, Mock(return_value=result))
@@ -240,10 +237,10 @@ def test_a_job_with_a_false_update_is_nowhere_a_plain_success(sam: Submitter, mo
 def test_damage_without_held_steps_leads_to_the_best_checkpoint(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    quote, handle = post_swarm(sam)
-    swarm = EndedJob(sam, handle)
-    settle(swarm.id, sam.verifier, swarm.worker.account, DAMAGED, steps=0)
-    release_all(swarm.id, sam.verifier)
+    quote, handle = post_job(sam)
+    job = EndedJob(sam, handle)
+    settle(job.id, sam.verifier, job.worker.account, DAMAGED, steps=0)
+    release_all(job.id, sam.verifier)
     monkeypatch.setattr(sam.client, "post", Mock(return_value=handle))
 
     with pytest.raises(NoSuccessError, match="damaged"):
@@ -261,16 +258,16 @@ def test_damage_without_held_steps_leads_to_the_best_checkpoint(
 def test_cheap_weights_are_not_the_best_checkpoint_although_their_loss_is_lowest(
     sam: Submitter, num_passed: int, best_steps: int
 ) -> None:
-    _, handle = post_swarm(sam)
+    _, handle = post_job(sam)
     EndedJob(sam, handle, losses=(9, 8, 7, 6, 5)).settle(*[PASSED] * num_passed, DAMAGED)
 
     assert handle.result(FOLDER).best_steps == best_steps
     assert handle.fetch_checkpoint().start.steps == sam.client.read_checkpoint(FOLDER).start.steps == best_steps
 
 
-@pytest.mark.parametrize("options", [SWARM, {"steps": 4}], ids=["swarm", "single"])
-def test_nobody_waits_for_a_settlement_that_will_not_come(sam: Submitter, options: dict[str, Any]) -> None:
-    job = EndedJob(sam, sam.post(sam.quote(Options(**options))))
+def test_nobody_waits_for_a_settlement_that_will_not_come(sam: Submitter) -> None:
+    _, handle = post_job(sam)
+    job = EndedJob(sam, handle)
     job.settle(PASSED, steps=3)
 
     def assert_gives_up(reason: str) -> None:
@@ -292,11 +289,13 @@ def test_nobody_waits_for_a_settlement_that_will_not_come(sam: Submitter, option
     assert_gives_up("has removed its verifier")
 
 
-def test_a_single_replica_waits_quietly_for_its_last_settlement_and_gets_its_final_refund(sam: Submitter) -> None:
-    job = EndedJob(sam, sam.post(sam.quote(Options(steps=4))))
+def test_a_job_of_one_replica_waits_for_its_last_settlement_and_gets_its_final_refund(sam: Submitter) -> None:
+    _, handle = post_job(sam, replicas=1)
+    job = EndedJob(sam, handle)
     reports = job.follow()
     waiting = next(reports)
-    assert (waiting.verdict.state, waiting.wait) == ("settling", None)
+    assert (waiting.step, waiting.verdict.state) == (4, "settling")
+    assert "up to 100 % of the pay awaits its audits" in waiting.wait
 
     release_all(job.id, sam.verifier)
 

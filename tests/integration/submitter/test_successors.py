@@ -41,7 +41,7 @@ from tests.unit.submitter.support import write_rows
 pytestmark = pytest.mark.chain
 BACKERS = ("bea", "ben")
 RECIPE: dict[str, Any] = OPEN | {"batch_size": 8, "eval_sequences": 8, "price": "0.01", "deadline_hours": 240}
-SWARM: dict[str, Any] = {"replicas": 2, "local_steps": 4, "optimizer": "adamw", "timeout_seconds": 600}
+ROUNDS: dict[str, Any] = {"replicas": 2, "local_steps": 4, "optimizer": "adamw", "timeout_seconds": 600}
 
 
 @contextmanager
@@ -132,11 +132,10 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
 def start_run(organizer: Submitter, **options: Any) -> tuple[Job, Program]:
     """Fund and post a run with the real programs. Return its job and its verifier."""
     market = organizer.market
-    organizer.add_verifier()  # A pool's swarm needs a judge.
     # A model that has learnt all of its data would fail the loss check by chance.
     paragraphs = (Path(__file__).parents[3] / "LICENSE").read_text().split("\n\n")
     write_rows(Path("rows.jsonl"), [{"text": words(paragraph)} for paragraph in paragraphs])
-    quote = organizer.quote(Options(**RECIPE | SWARM | options, seq_len=32, verifier=organizer.verifier.account))
+    quote = organizer.quote(Options(**RECIPE | ROUNDS | options, seq_len=32, verifier=organizer.verifier.account))
     verifier = market.start_verifier(organizer.verifier)
     market.start_worker(organizer.worker)
     organizer.client.open_pool(quote)

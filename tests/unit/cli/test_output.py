@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from http import HTTPStatus
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from sentinel_market.cli.output import format_fields, format_paragraph, format_table, to_json
+from sentinel_market.cli.status import _describe_work
 from sentinel_market.utils.amounts import TEST_CURRENCY, brief_amount, parse_amount, show_amount, use_currency
 
 HEADER = ("NAME", "WHAT", "TRANSACTION")
@@ -71,3 +73,9 @@ def test_a_terminal_wraps_only_between_words(monkeypatch: pytest.MonkeyPatch, ro
     text = format_table(HEADER, [row])
     assert (max(map(len, text.splitlines())) <= 80) == fits
     assert sorted(text.split()) == sorted(" ".join([*HEADER, *row]).split())
+
+
+@pytest.mark.parametrize("amount", [0, 10**16])
+def test_a_drop_names_only_a_deposit_that_it_has_burnt(amount: int) -> None:
+    status = MagicMock(program=None, drops=[Mock(job=1, time=10**9, amount=amount, reason="it was struck out")])
+    assert ("burnt" in dict(_describe_work(status))["Dropped"]) == bool(amount)

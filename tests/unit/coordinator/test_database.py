@@ -62,12 +62,6 @@ def store_updates(database: Database, updates: Iterable[UpdateMessage]) -> None:
         database.messages.append(sign_message(key, update), Party(Role.WORKER, key.address), plenty, topic="")
 
 
-def test_a_long_loss_curve_is_thinned_and_reaches_the_last_step(database: Database) -> None:
-    store_updates(database, [make_update(cursor, 100 - cursor) for cursor in range(30)])
-    curve = database.progress.list_training_curve(DIGEST, max_points=3)
-    assert curve == [(1, 100), (11, 90), (21, 80), (30, 71)]
-
-
 @pytest.mark.parametrize(("now", "held_ms"), [(1000, 1_000_000), (20_000, 9_000_000)])
 def test_a_slot_computes_as_long_as_its_lease_states_and_at_most_while_it_is_held(
     database: Database, now: int, held_ms: int

@@ -13,22 +13,18 @@ import pytest
 from sentinel_market.coordinator.database.database import Database
 
 ARCHIVE = Path(__file__).parents[2] / "vectors" / "release-0.29.0.zip"
-_ADD_REWARDS = """
-    UPDATE messages SET text = replace(text, '"compute_ms"', '"metrics":[["reward",1]],"compute_ms"')
-    WHERE kind = 'update'
-"""
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """The archive's database. Its updates have rewards, and its job has a report without a finding."""
+    """The archive's database. Its job has a report without a finding, and tensor messages."""
     shutil.unpack_archive(ARCHIVE, tmp_path)
     file = tmp_path / "coordinator.sqlite3"
     with closing(sqlite3.connect(file, isolation_level=None)) as connection:
-        connection.execute(_ADD_REWARDS)
         connection.execute("UPDATE messages SET kind = 'report' WHERE kind = 'vote'")
         connection.execute("UPDATE jobs SET reported_at = 1")
         connection.execute("UPDATE messages SET blob = digest WHERE kind = 'update'")  # No update is released yet.
+        connection.execute("UPDATE messages SET kind = 'tensor', blob = digest WHERE kind = 'qualifying_step'")
     return file
 
 
@@ -55,7 +51,15 @@ def test_its_updates_are_read(database: Database, file: Path) -> None:
     (job_id,) = database.jobs.list_ids()
     digests = select(file, "SELECT digest FROM messages WHERE kind = 'update'")
 
-    assert len(database.messages.list_updates(job_id, digests)) == 4
+    assert len(database.messages.list_update_blobs(job_id, digests)) == 4
+
+
+def test_its_tensor_messages_keep_no_blob(database: Database, file: Path) -> None:
+    (job_id,) = database.jobs.list_ids()
+    blobs = select(file, "SELECT digest FROM messages WHERE kind = 'tensor'")
+
+    assert blobs
+    assert database.messages.find_holders(job_id, blobs) == {}
 
 
 def test_its_reports_are_not_listed(database: Database) -> None:

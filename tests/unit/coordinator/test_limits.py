@@ -119,12 +119,14 @@ def test_the_limits_of_all_present_parties_fit_in_the_operators_cap(with_file: b
     assert total.fits(Usage(SETTINGS.max_job_bytes, SETTINGS.max_job_messages))
 
 
-def make_70b_spec(*, steps: int, stages: int = 1, bits: int = 8, keep_history: bool = False) -> JobSpec:
+def make_70b_spec(
+    *, steps: int, stages: int = 1, bits: int = 8, local_steps: int = 8, keep_history: bool = False
+) -> JobSpec:
     """Return a job with the shapes of Llama-3.3-70B and an adapter of rank 16, in steps of 16,384 tokens."""
     shapes = {"dim": 8192, "num_layers": 80, "vocab_size": 128_256, "layer_weights": 858_243_072}
     model = ModelSection(name="70B", seq_len=512, layer_active_weights=858_243_072, layer_trained=2_588_672, **shapes)
     rounds = RoundsSection(
-        steps=8, seconds=672, step_seconds=840, checkpoint_steps=1120 // bits, keep_history=keep_history
+        steps=local_steps, seconds=672, step_seconds=840, checkpoint_steps=1120 // bits, keep_history=keep_history
     )
     training = {"steps": steps, "batch_size": 32, "microbatch_size": 1, "bits": bits, "precision": "bf16"}
     return make_spec(model=model, stages=stages, rounds=rounds, **training)
@@ -132,8 +134,9 @@ def make_70b_spec(*, steps: int, stages: int = 1, bits: int = 8, keep_history: b
 
 @pytest.mark.parametrize("steps", [600, 6000])
 @pytest.mark.parametrize(("stages", "bits"), [(1, 8), (2, 8), (2, 4)])
-def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int) -> None:
-    spec = make_70b_spec(steps=steps, stages=stages, bits=bits)
+@pytest.mark.parametrize("local_steps", [1, 8])
+def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int, local_steps: int) -> None:
+    spec = make_70b_spec(steps=steps, stages=stages, bits=bits, local_steps=local_steps)
     terms, plan = make_terms(spec), plan_storage(spec)
     assert find_storage_excess(spec, SETTINGS.caps) is None
     assert (
@@ -142,16 +145,17 @@ def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int) 
     assert checkpoint_bytes(spec) < min(SETTINGS.max_blob_bytes, SETTINGS.max_unaccepted_job_bytes)
 
 
-def test_a_swarm_stores_its_workers_updates_for_a_few_rounds_and_the_merged_ones_until_a_checkpoint() -> None:
+def test_a_job_stores_its_workers_updates_for_a_few_rounds_and_the_merged_ones_until_a_checkpoint() -> None:
     def plan(**rounds: int) -> StoragePlan:
-        spec = make_70b_spec(steps=6000)
+        spec = make_70b_spec(steps=6000, local_steps=1)
         shape = replace(spec.parallelism, replicas=16)
         return plan_storage(replace(spec, parallelism=shape, rounds=replace(spec.rounds, **rounds)))
 
     update_bytes = 80 * 2_588_672
     often, rarely = plan(checkpoint_steps=100), plan(checkpoint_steps=200)
     assert 2 * update_bytes < often.worker.size == rarely.worker.size < 8 * update_bytes
-    assert rarely.verifier.size - often.verifier.size > 150 * update_bytes  # A single replica may be staffed.
+    # Sixteen replicas need six more rounds for the longer interval, and the coordinator may hold two intervals.
+    assert 12 * update_bytes < rarely.verifier.size - often.verifier.size < 14 * update_bytes
     assert plan(keep_history=True).worker.size > 6000 * update_bytes
 
 
@@ -159,7 +163,9 @@ def test_saved_checkpoints_are_planned_and_paid_for_30_days() -> None:
     plain = make_70b_spec(steps=6000)
     saving = replace(plain, training=replace(plain.training, save_steps=600))
     size = 10 * checkpoint_bytes(plain)
-    assert plan_storage(saving).verifier.size - plan_storage(plain).verifier.size == size
+    # Each is kept with its merged update, which has 9 bits for the checkpoint's 64.
+    growth = plan_storage(saving).verifier.size - plan_storage(plain).verifier.size
+    assert growth == pytest.approx(size * (64 + 9) / 64, rel=1e-4)
     assert storage_fee(saving, 0, 10**9) - storage_fee(plain, 0, 10**9) >= 30 * size
 
 

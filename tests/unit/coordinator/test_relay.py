@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import tracemalloc
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 
 from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.payloads import max_output_bytes
+from sentinel_market.engine.steps.payloads import save_boundary
+from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.protocol.limits import MAX_STEP_TENSORS
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.relay import (
@@ -47,9 +48,11 @@ def count_room(store: RelayStore, uploads: contextlib.ExitStack, job_id: str, se
 
 
 @pytest.mark.parametrize("training", [{}, {"precision": "bf16"}, {"activation_bits": 4}, {"microbatch_size": 64}])
-def test_the_size_limit_is_the_engines(training: dict[str, Any]) -> None:
+def test_the_size_limit_holds_the_largest_tensor(training: dict[str, Any]) -> None:
     spec = make_spec(stages=2, **training)
-    assert max_tensor_bytes(spec) == max_output_bytes(SimpleNamespace(section=spec.model), training_config(spec))
+    shape = (min(spec.training.microbatch_size, spec.training.batch_size), spec.model.seq_len, spec.model.dim)
+    codes = get_codec(training_config(spec), "forward").encode(torch.randn(shape))
+    assert len(save_boundary("forward", codes)) <= max_tensor_bytes(spec)
 
 
 def test_the_joined_digest_depends_on_the_order() -> None:

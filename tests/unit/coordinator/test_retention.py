@@ -6,7 +6,6 @@ import safetensors.torch
 import torch
 
 from sentinel_market.coordinator.services.blob_kinds import (
-    is_microbatch,
     is_part_of_checkpoint,
     is_update,
     may_be_shard,
@@ -14,19 +13,14 @@ from sentinel_market.coordinator.services.blob_kinds import (
 from sentinel_market.engine.corpus.sequences import Sequences
 from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.engine.steps.payloads import encode_merged, encode_update, save_output
-from sentinel_market.engine.steps.step import Update
+from sentinel_market.engine.steps.payloads import encode_merged, encode_update
+from sentinel_market.engine.steps.round import Update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.engine.values.gradient import MicrobatchOutput
 
 
-def test_only_the_outputs_of_a_microbatch_count_as_one() -> None:
-    ones = torch.ones(2, 3)
-    assert is_microbatch(save_output(MicrobatchOutput(activation=ones.bfloat16())))
-    assert is_microbatch(save_output(MicrobatchOutput(losses=ones, input_gradient=ones.clone())))
-    checkpoint = Checkpoint(weights=ones, first_moment=ones, second_moment=ones, step=0)
-    for other in (checkpoint.to_bytes(), b"", b"\xff" * 100, b"\xff" * 8 + b"[" * 1000):
-        assert not is_microbatch(other)
+def test_a_malformed_header_is_no_update() -> None:
+    for other in (b"", b"\xff" * 100, b"\xff" * 8 + b"[" * 1000):
+        assert not is_update(other)
 
 
 def test_metadata_does_not_disguise_an_update() -> None:
@@ -39,7 +33,7 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
     assert is_part_of_checkpoint(checkpoint)
     assert not is_update(checkpoint)
     for bits in (2, 8):
-        update = encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, bits)))
+        update = encode_update(Update(quantize_gradient(ones, bits), step_losses=torch.ones(1)))
         assert not is_part_of_checkpoint(update)
         assert is_update(update)
         merged = encode_merged(quantize_gradient(ones, bits), clears_momentum=bits == 8)
@@ -50,9 +44,8 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
 def test_no_result_of_training_passes_for_a_shard() -> None:
     ones = torch.ones(BLOCK_SIZE)
     assert not may_be_shard(Checkpoint(weights=ones, first_moment=ones, second_moment=ones, step=0).to_bytes())
-    assert not may_be_shard(encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, 2))))
+    assert not may_be_shard(encode_update(Update(quantize_gradient(ones, 2))))
     assert not may_be_shard(encode_merged(quantize_gradient(ones, 2)))
-    assert not may_be_shard(save_output(MicrobatchOutput(activation=ones)))
 
 
 def test_only_an_encoded_shard_passes_for_one() -> None:

@@ -8,7 +8,6 @@ from typing import Any, Final
 import pytest
 import torch
 
-from lab.bench.price_table import CONFIGS
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.layers.layer_runner import LayerRunner
@@ -21,6 +20,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.evaluation.generation import TextGenerator, plan_generation
 from sentinel_market.train.output.record import RunSources
+from testbed.job_requests import CONFIGS
 from testbed.models import ALL_CONFIGS, make_job_spec
 from testbed.simulated_cuda import Gpu, on_gpu, trace_kernels
 from testbed.simulated_cuda.state import CONTEXT_BYTES

@@ -1,4 +1,4 @@
-"""The speed that a GPU lists. `lab.bench.roofline --listing` also checks the portable class, which takes minutes."""
+"""The speed that a GPU lists."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.catch_up import BlobMissingError, CachedState, CheckpointSource
 from sentinel_market.node.outbox import store_blob
-from sentinel_market.utils.errors import DiskError, StoppedError
+from sentinel_market.utils.errors import DiskError
 from sentinel_market.utils.mapped import find_file
 from testbed.in_memory import JOB, MemoryCoordinator
 from testbed.scripted_job import ScriptedJob, StartJob
@@ -36,25 +36,8 @@ def rebuild(job: ScriptedJob, **arguments: Any) -> Checkpoint:
     return source.rebuild(job.build_stages()[0], reversed(job.records), **arguments)
 
 
-def test_a_cached_state_is_advanced_in_its_own_memory(start_job: StartJob) -> None:
-    job = start_job(replicas=2)
-    cached = fall_one_round_behind(job)
-    weights = cached.state.weights
-    state = rebuild(job, cached=cached)
-    assert state.weights is weights
-    assert state.digest() == job.rebuild()[0].digest()
-
-
-def test_a_cancelled_rebuild_leaves_no_overwritten_state_in_the_cache(start_job: StartJob) -> None:
-    job = start_job(replicas=2)
-    cached = fall_one_round_behind(job)
-    with pytest.raises(StoppedError):
-        rebuild(job, cached=cached, after_step=Mock(side_effect=StoppedError("it stops")))
-    assert cached.state is None
-
-
 @pytest.mark.usefixtures("on_disk")
-def test_a_state_of_local_steps_stays_on_the_disk_and_outlives_a_full_one(start_job: StartJob) -> None:
+def test_a_state_stays_on_the_disk_and_outlives_a_full_one(start_job: StartJob) -> None:
     job = start_job(replicas=2, local_steps=2)
     cached = fall_one_round_behind(job)
     full_disk = patch("sentinel_market.utils.mapped._open_unnamed_file", partial(Path("/dev/full").open, "wb"))
@@ -80,10 +63,11 @@ def test_a_checkpoint_is_loaded_and_hashed_without_a_copy(start_job: StartJob, t
     size = 1 << 20
     stage = store_blob(tmp_path, Checkpoint.from_weights(torch.ones(size)).to_bytes())
     record = Mock(cursors=[1], checkpoint=store_blob(tmp_path, CheckpointManifest(stages=(stage,)).to_bytes()))
-    source = CheckpointSource(Mock(), JOB, start_job().spec, tmp_path)
+    job = start_job()
+    source = CheckpointSource(Mock(), JOB, job.spec, tmp_path)
     tracemalloc.start()
     try:
-        assert source.rebuild(Mock(stage=0, size=size, specs=()), [record]).digest() == stage
+        assert source.rebuild(Mock(stage=0, size=size, specs=(), section=job.spec.model), [record]).digest() == stage
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -10,11 +10,15 @@ from sentinel_market.node.feed import Feed
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import TensorMessage, UpdateMessage, stage_topic
+from sentinel_market.protocol.messages import LocalStepMessage, UpdateMessage, VerifierStopMessage
 from sentinel_market.utils.errors import MalformedError
 from testbed.in_memory import CONTACT_SECONDS, JOB
-from testbed.scripted_job import FIRST, ROUNDS, StartJob
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
+from testbed.scripted_pipeline import ScriptedPipeline
 from tests.unit.worker.holder import append_record
+
+LAST = LeaseId(1, 1)
+IMPATIENT = replace(ROUNDS, step_seconds=1, timeout_seconds=1)
 
 
 def test_the_first_message_of_the_workers_own_key_counts_until_a_record_passes_it(start_job: StartJob) -> None:
@@ -99,43 +103,44 @@ def test_a_presence_is_current_for_half_a_contact_period_and_not_after_a_failure
     assert not presence.is_current
 
 
-@pytest.mark.parametrize("sends_two_versions", [False, True])
-def test_a_stage_that_pushes_its_own_tensor_out_of_the_caches_is_blamed_and_not_its_neighbour(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, sends_two_versions: bool
+def test_a_stage_that_pushes_its_own_message_out_of_the_caches_is_blamed_and_not_its_neighbour(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 20_000)
-    job, messages = start_job(stages=2, rounds=replace(ROUNDS, step_seconds=1, timeout_seconds=1)), []
-    job.train(change=messages.append, settle=False)
-    activation, gradient = messages[:2]
-    job.post(
-        job.workers[FIRST], activation.model_copy(update={"blob": gradient.blob}) if sends_two_versions else activation
-    )
-    if not sends_two_versions:
-        job.settle()  # The verifier takes the activation, while the neighbour still loads the data.
-    for index in range(1, 21):
-        job.post(job.workers[FIRST], activation.model_copy(update={"microbatch": index}))
-    neighbour = Feed(job.workers[gradient.worker].coordinator, JOB, stage_topic(activation.run, 1))
+    job = start_job(stages=2, rounds=IMPATIENT)
+    pipeline = job.begin_pipeline()
+    pipeline.step()
+    job.settle()  # The verifier counts the step, while the first stage has yet to read the feed.
+    message = next(message for message in job.messages(LocalStepMessage) if message.worker == LAST)
+    for cursor in range(100, 140):
+        job.post(job.workers[LAST], message.model_copy(update={"cursor": cursor}))
+    neighbour = Feed(job.workers[FIRST].coordinator, JOB, message.run)
     neighbour.poll()
-    sender = job.chain.get_lease(JOB, FIRST)
-    assert neighbour.find_step_message(TensorMessage, sender, activation.run, cursor=0, part=("forward", 0)) is None
+    assert not neighbour.find_step_message(LocalStepMessage, job.chain.get_lease(JOB, LAST), message.run, cursor=0)
 
-    if sends_two_versions:  # The verifier has lost the first one, from which the neighbour has computed.
-        job.post(job.workers[FIRST], activation)
-        claim = replace(gradient.claim, received=JOB)
-        job.post(job.workers[gradient.worker], gradient.model_copy(update={"claim": claim}))
-    job.wait_for_record()
-    assert job.dropped == {FIRST}
+    finish_stalled_round(job, pipeline)
+    assert job.dropped == {LAST}
 
 
 @pytest.mark.slow
 def test_losing_the_messages_of_earlier_steps_shifts_no_blame(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 9000)
-    job = start_job(stages=2, rounds=replace(ROUNDS, step_seconds=1, timeout_seconds=1))
-    for _ in range(3):
-        job.train()
-    job.train(change=lambda message: message if message.worker == FIRST else None)
+    monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 6000)
+    job = start_job(stages=2, local_steps=10, rounds=IMPATIENT)
+    pipeline = job.begin_pipeline()
+    for _ in range(8):
+        pipeline.step()
+        job.settle()
+    pipeline.step(change=lambda message: message if message.worker == FIRST else None)
     assert job.verifier.session.feed.has_overflowed(job.chain.get_lease(JOB, FIRST), 0)
-    job.wait_for_record()
-    assert job.dropped == {LeaseId(1, 1)}
+
+    finish_stalled_round(job, pipeline, steps=8)
+    assert job.dropped == {LAST}
+
+
+def finish_stalled_round(job: ScriptedJob, pipeline: ScriptedPipeline, *, steps: int | None = None) -> None:
+    while not job.messages(VerifierStopMessage):
+        job.wait(1)
+    pipeline.deliver(steps=steps)
+    job.settle()

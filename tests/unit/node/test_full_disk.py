@@ -113,13 +113,13 @@ def test_a_worker_that_was_dropped_while_its_disk_failed_says_so_once(
 def test_the_submitter_reads_the_reason_of_an_awaited_worker() -> None:
     verifier = verifier_status("working", awaited=(Awaited(worker=FIRST, seconds=40, seconds_left=100),))
     statuses = [verifier, worker_status("skipping", reason="its disk is full")]
-    assert "its disk is full" in describe_wait(accepted_job([0]), statuses, contact_seconds=60)
+    assert "its disk is full" in describe_wait(accepted_job([0], rounds=2), statuses, contact_seconds=60)
 
 
 def test_a_worker_claims_only_with_room_for_a_round(post_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = post_job()
     participant = job.add_participant()
-    worker = make_worker(participant, private_submitters=("*",))
+    worker = make_worker(participant, machine=None, private_submitters=("*",))
     worker._search.open_jobs.job_ids.return_value = [JOB]
     offer(job)
     monkeypatch.setattr(worker, "_prepare_trainer", Mock())

@@ -95,7 +95,7 @@ def test_the_coordinator_reads_a_changed_job_without_a_pause() -> None:
 
 
 def test_a_verifier_announces_the_record_and_the_settlement_that_it_has_sent(start_job: StartJob) -> None:
-    job = start_job()
+    job = start_job(steps=4)
     announce = job.verifier.session.feed.announce_block = Mock()
     job.train(4)
 

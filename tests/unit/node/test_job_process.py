@@ -19,9 +19,9 @@ from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.inputs import step_batch, train_batch
+from sentinel_market.engine.steps.round import StepCallback, compute_update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import StepCallback, compute_update
 from sentinel_market.estimates.memory import RESIDENT, MemoryPlan, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.node import job_process, rank
 from sentinel_market.node.job_process import JobProcess, native_class, require_working_devices
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.slow
 
 
 def digest_step(model: Stage, spec: JobSpec, after_local_step: StepCallback = lambda _: None) -> str:
-    """Return the digest of a step's outputs, followed by its secret."""
+    """Return the digest of a round's update, followed by its secret."""
     weights = model.initial_weights(0) + 0.01 * ~padding_mask(model)
     batch = train_batch(spec, chats(), 0, 0)
     update = compute_update(
@@ -89,14 +89,14 @@ def test_only_a_job_that_is_alone_keeps_layers(lora: ModelSection, monkeypatch: 
     with JobProcess(spec, [0], Devices()) as process:
 
         def count_after_pass() -> list[int]:
-            process.stages[0].run_microbatches(train_batch(spec, chats(), 0, 0).microbatches, training_config(spec), 1)
+            process.stages[0].run_microbatches(step_batch(spec, chats(), 0).microbatches, training_config(spec), 1)
             return process.call(count_kept_layers)
 
         assert count_after_pass() == [3]
         with JobProcess(spec, [0], Devices()):
             assert count_after_pass() == [0]
         assert count_after_pass() == [3]
-        process.stages[0].accumulated_gradient()
+        process.stages[0].read_weights()
         assert process.call(count_kept_layers) == [0]
 
 

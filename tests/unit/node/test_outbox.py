@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -35,7 +34,7 @@ from tests.unit.protocol.support import make_record
 
 
 class HeldCoordinator:
-    """An upload lasts until its event is set. One that may pause does so before its last chunk."""
+    """An upload lasts until its event is set."""
 
     def __init__(self, *blobs: bytes) -> None:
         self.has_begun = {blob: threading.Event() for blob in blobs}
@@ -45,60 +44,23 @@ class HeldCoordinator:
     def has_blob(self, _job_id: str, _digest: str) -> bool:
         return False
 
-    def put_blob(self, _job_id: str, data: bytes, *, pause: Callable[[], None] | None) -> None:
+    def put_blob(self, _job_id: str, data: bytes) -> None:
         self.has_begun[data].set()
         assert self.may_end[data].wait(30)
-        if pause is not None:
-            pause()
         self.arrived.append(data)
-
-
-def start_upload(outbox: Outbox, *, is_urgent: bool) -> threading.Thread:
-    thread = threading.Thread(target=outbox.upload_next, args=("feed",), kwargs={"is_urgent": is_urgent})
-    thread.start()
-    return thread
-
-
-def test_tensors_overtake_an_update_and_each_other(tmp_path: Path) -> None:
-    coordinator = HeldCoordinator(b"update", b"first", b"second")
-    outbox = Outbox(coordinator, "job", tmp_path)
-    threads = {}
-    for blob in coordinator.has_begun:
-        outbox.add("step", blobs=[blob], is_urgent=blob != b"update")
-        threads[blob] = start_upload(outbox, is_urgent=blob != b"update")
-        assert coordinator.has_begun[blob].wait(30)
-    coordinator.may_end[b"update"].set()
-    threads[b"update"].join(0.1)
-    for blob in (b"second", b"first", b"update"):
-        coordinator.may_end[blob].set()
-        threads[blob].join()
-    assert coordinator.arrived == [b"second", b"first", b"update"]
-    assert outbox.is_empty("feed")
-    assert not outbox.is_empty("a new feed")
 
 
 def test_an_upload_in_the_background_yields_to_an_update(tmp_path: Path) -> None:
     coordinator = HeldCoordinator(b"update")
     outbox = Outbox(coordinator, "job", tmp_path)
     outbox.add("round", blobs=[b"update"])
-    start_upload(outbox, is_urgent=False)
+    threading.Thread(target=outbox.upload_next, args=("feed",)).start()
     assert coordinator.has_begun[b"update"].wait(30)
     threading.Timer(0.1, coordinator.may_end[b"update"].set).start()
 
     outbox.yield_uplink()
 
     assert coordinator.arrived == [b"update"]
-
-
-def test_a_message_never_overtakes_the_tensors_before_it(tmp_path: Path) -> None:
-    coordinator = HeldCoordinator(b"tensor", b"diverged")
-    outbox = Outbox(coordinator, "job", tmp_path)
-    for blob, event in coordinator.may_end.items():
-        event.set()
-        outbox.add("step", blobs=[blob], is_urgent=blob == b"tensor")
-    for is_urgent in (False, True, False):
-        outbox.upload_next("feed", is_urgent=is_urgent)
-    assert coordinator.arrived == [b"tensor", b"diverged"]
 
 
 def test_a_damaged_blob_makes_way_for_a_good_copy(tmp_path: Path) -> None:

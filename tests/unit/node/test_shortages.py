@@ -12,7 +12,7 @@ import pytest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.estimates.memory import PROGRAM_BYTES
 from sentinel_market.node import rank
-from sentinel_market.node.estimates.machines import memory_plans
+from sentinel_market.node.memory import memory_plans
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.listing import ANY_SUBMITTER
@@ -81,7 +81,7 @@ def test_a_workers_process_does_not_start_without_the_memory(
 
 def test_a_verifier_says_how_much_memory_it_lacks() -> None:
     with pytest.raises(ConfigError, match=r"48\.0 GB of memory, and this machine lacks 16\.0 GB"):
-        require_room(Resources(host_bytes=48 * GB), Resources(host_bytes=32 * GB), backlog_seconds=0, seconds_left=1)
+        require_room(Resources(host_bytes=48 * GB), Resources(host_bytes=32 * GB))
 
 
 @pytest.mark.usefixtures("toy_model")

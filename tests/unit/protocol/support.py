@@ -25,7 +25,7 @@ def make_spec(*, stages: int = 1, replicas: int = 1, steps: int = 100, round_ste
         name="job",
         model=ModelSection(name="model", **sizes),
         data=DataSection(digest="3" * 64, size=1),
-        training=TrainingSection(steps=steps, learning_rate=0.1),
+        training=TrainingSection(steps=steps, local_steps=round_steps, learning_rate=0.1),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         rounds=RoundsSection(steps=round_steps, seconds=100, timeout_seconds=200),
         compute_class=ComputeClass(id="5" * 64, name="portable", kind="portable"),

@@ -1,4 +1,4 @@
-"""A swarm's pay periods, and what they cost in waits, fees, disk and time limits."""
+"""A job's pay periods, and what they cost in waits, fees, disk and time limits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.pay_waits import count_periods, count_replays, pay_wait_seconds, settling_seconds
-from sentinel_market.protocol.rounds import audit_rate, max_record_seconds, max_stall_seconds
+from sentinel_market.protocol.rounds import max_record_seconds, max_stall_seconds
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
 from tests.unit.protocol.support import make_spec
 
@@ -19,16 +19,10 @@ ROUND, REPLAY = 1000, 100
 
 def make_swarm(num_rounds: int, *, num_audits: int = 5, stages: int = 1, audit_seconds: int = REPLAY) -> JobSpec:
     return replace(
-        make_spec(replicas=8, stages=stages, steps=8 * num_rounds),
+        make_spec(replicas=8, stages=stages, steps=8 * num_rounds, round_steps=1),
         rounds=RoundsSection(steps=1, seconds=ROUND, audit_seconds=audit_seconds),
         verification=VerificationSection(num_audits=num_audits),
     )
-
-
-def test_a_single_replica_waits_for_no_period_and_a_swarm_has_no_draws() -> None:
-    solo = make_spec()
-    assert pay_wait_seconds(solo) == settling_seconds(solo) == 0
-    assert audit_rate(solo) > audit_rate(make_swarm(10)) == 0
 
 
 @pytest.mark.parametrize(
@@ -66,7 +60,7 @@ def test_the_storage_fee_pays_for_the_settling() -> None:
 def test_a_verifier_has_the_disk_for_four_periods_in_each_slot_and_for_a_newcomer_in_each() -> None:
     spec = make_swarm(1000, stages=4)
     spec = replace(spec, model=replace(spec.model, layer_trained=10**8))
-    period_bytes = (4 + 1) * spec.model.trained_in_stage(stages=1)  # The weights in fp32, and an update of 8 bits.
+    period_bytes = 4 * spec.model.trained_in_stage(stages=1)  # The weights in fp32.
     assert verifier_disk_bytes(spec) > (4 + 1) * 32 * period_bytes
 
 

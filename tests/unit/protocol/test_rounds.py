@@ -15,8 +15,6 @@ from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_reco
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_job, make_record, make_spec
 from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end
-from verifier.rounds.solo import SoloRound
-from verifier.rounds.swarm import SwarmRound
 
 
 def make_plan(spec: JobSpec, roster: tuple[LeaseId, ...], cursors: tuple[int, ...]) -> RoundPlan:
@@ -25,51 +23,28 @@ def make_plan(spec: JobSpec, roster: tuple[LeaseId, ...], cursors: tuple[int, ..
 
 def decide_end(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **overrides: Any) -> RoundEnd | None:
     pairs = zip(plan.replicas, steps, strict=True)
-    results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
+    results = [ReplicaResult(plan=replica, steps=count, newest_updates=(PARENT,)) for replica, count in pairs]
     defaults = {
         "drops": {},
         "eligible": job.holders.keys(),
         "expected": job.holders.keys(),
         "compute_ms": {},
         "failure": None,
-        "seconds": 0,
     }
     summary = RoundSummary(results=results, **(defaults | overrides))
-    is_due = SwarmRound.is_due if spec.is_swarm else SoloRound.is_due
-    return decide_round_end(spec, plan, job, summary=summary, is_due=is_due)
+    return decide_round_end(spec, plan, job, summary=summary)
 
 
-def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -> None:
-    spec = make_spec(replicas=4)
+def test_the_last_updates_go_to_the_replicas_that_have_read_least() -> None:
+    spec = make_spec(round_steps=1, replicas=4)
     plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (24, 24, 24, 25))
     assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [(0, 24, 1), (1, 24, 1)]
 
     plan = make_plan(spec, first_leases(0, 1, 2, 3), (25, 25, 24, 25))
     assert [replica.replica for replica in plan.replicas] == [2]
 
-    plan = make_plan(make_spec(replicas=4, steps=98), first_leases(0, 1, 2, 3), (24, 24, 23, 24))
+    plan = make_plan(make_spec(round_steps=1, replicas=4, steps=98), first_leases(0, 1, 2, 3), (24, 24, 23, 24))
     assert [replica.replica for replica in plan.replicas] == [0, 1, 2]
-
-
-def test_a_round_is_never_longer_than_a_workers_limit_of_unrecorded_work() -> None:
-    assert [make_plan(make_spec(steps=steps), first_leases(0), (0,)).replicas[0].steps for steps in (3, 20, 100)] == [
-        1,
-        4,
-        10,
-    ]
-
-
-def test_a_single_replica_continues_until_a_member_changes() -> None:
-    spec = make_spec(stages=2)
-    work = tuple(Work(slot=slot, lease=1, steps=10, newest_update=str(slot) * 64) for slot in (0, 1))
-    (start,) = make_plan(spec, first_leases(0, 1), (0,)).replicas
-    (same,) = plan_round(JOB, spec, make_record(first_leases(0, 1), (10,), work), "5" * 64).replicas
-    (changed,) = plan_round(JOB, spec, make_record((*first_leases(0), LeaseId(1, 2)), (10,), work), "5" * 64).replicas
-
-    assert same.run == start.run
-    assert same.previous == ("0" * 64, "1" * 64)
-    assert changed.run != start.run
-    assert changed.previous == ("5" * 64,) * 2
 
 
 @pytest.mark.parametrize(
@@ -131,28 +106,18 @@ def test_the_widest_job_drops_only_as_many_workers_as_fit_a_transaction_and_the_
     assert set(end.roster) == {GAP}
 
 
-def test_a_single_replicas_record_is_due_when_it_has_finished_or_the_time_is_over() -> None:
-    spec = make_spec()
-    plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, first_leases(0))
-
-    assert not decide_end(spec, plan, job, [9], seconds=99)
-    assert not decide_end(spec, plan, job, [0], seconds=1000)
-    assert decide_end(spec, plan, job, [10])
-    assert decide_end(spec, plan, job, [1], seconds=100)
-
-
-def test_a_swarms_record_is_due_when_all_have_delivered_or_at_the_deadline() -> None:
-    spec = make_spec(replicas=2)
+def test_a_record_is_due_when_all_have_delivered_or_at_the_deadline() -> None:
+    spec = make_spec(replicas=2, round_steps=1)
     plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    assert not decide_end(spec, plan, job, [1, 0], seconds=1000)
+    assert not decide_end(spec, plan, job, [1, 0])
     assert decide_end(spec, plan, job, [1, 1])
     assert decide_end(spec, plan, job, [1, 0], is_past_deadline=True)
     assert decide_end(spec, plan, make_job(spec, first_leases(0)), [1, 0])
 
 
-def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
-    spec = make_spec(replicas=3)
+def test_neither_a_newcomer_nor_a_drop_ends_a_round_early() -> None:
+    spec = make_spec(replicas=3, round_steps=1)
     plan, job = make_plan(spec, (*first_leases(0, 1), GAP), (0, 0, 0)), make_job(spec, first_leases(0, 1, 2))
     faulty = {LeaseId(0, 1): Reason(cause=Cause.FAULT)}
 
@@ -161,17 +126,8 @@ def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
     assert decide_end(spec, plan, job, [0, 1], drops=faulty).roster == (*first_leases(1), GAP, *first_leases(2))
 
 
-def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
-    spec = make_spec()
-    plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, [], closed=True)
-    finished, unfinished = (decide_end(spec, plan, job, [steps]) for steps in (10, 9))
-
-    assert (finished.roster, finished.last) == (first_leases(0), False)
-    assert (unfinished.roster, unfinished.last) == ((GAP,), True)
-
-
 def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:
-    spec = make_spec(replicas=2)
+    spec = make_spec(replicas=2, round_steps=1)
     job = make_job(spec, first_leases(0, 1), account="same")
 
     end = decide_end(

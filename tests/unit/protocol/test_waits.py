@@ -35,11 +35,7 @@ WORKER = short_address(worker_address(0))
 
 
 def describe(job: Job, *statuses: SeenStatus, step_seconds: float = 0) -> str:
-    is_swarm = job.terms.replicas > 1
-    return (
-        describe_wait(job, statuses, contact_seconds=CONTACT_SECONDS, step_seconds=step_seconds, is_swarm=is_swarm)
-        or ""
-    )
+    return describe_wait(job, statuses, contact_seconds=CONTACT_SECONDS, step_seconds=step_seconds) or ""
 
 
 def awaiting(seconds: int, worker: LeaseId = FIRST) -> SeenStatus:
@@ -72,7 +68,7 @@ def test_a_worker_that_is_held_up_is_quoted() -> None:
 
 
 def test_a_staffed_job_waits_only_for_its_own_verifier() -> None:
-    job, judge = accepted_job([0]), verifier_status("working", account=worker_address(5))
+    job, judge = accepted_job([0], rounds=2), verifier_status("working", account=worker_address(5))
     assert not describe(job, verifier_status("working"))
     assert "full" in describe(job, judge, verifier_status("queued", reason="full"))
     assert "to load the model" in describe(job, verifier_status("preparing"))
@@ -82,7 +78,7 @@ def test_a_staffed_job_waits_only_for_its_own_verifier() -> None:
 
 
 def test_a_worker_is_named_when_it_is_out_of_contact_or_slower_than_a_step() -> None:
-    job, in_contact = accepted_job([0]), worker_status("working")
+    job, in_contact = accepted_job([0], rounds=2), worker_status("working")
     assert not describe(job, awaiting(5), in_contact)
     assert not describe(job, awaiting(100), in_contact, step_seconds=300)
     assert WORKER in describe(job, awaiting(100), in_contact)
@@ -121,11 +117,10 @@ def explain(job: Job, *statuses: SeenStatus, seconds: int, halt: int = 0, spec: 
 @pytest.mark.parametrize(
     ("job", "limit"),
     [
-        (accepted_job([0], rounds=2), 600),
-        (accepted_job(rounds=5), 600),
-        (accepted_job([0]), 3600),
+        (accepted_job([0], rounds=2), 300 + 10 * 100 + 200),
+        (accepted_job([0]), 3600 + 300),
     ],
-    ids=["training", "its worker is gone", "loading"],
+    ids=["training", "loading"],
 )
 def test_a_job_is_stalled_once_its_limit_has_passed_on_the_chain_or_in_a_halt(job: Job, limit: int) -> None:
     working = verifier_status("working")
@@ -136,7 +131,14 @@ def test_a_job_is_stalled_once_its_limit_has_passed_on_the_chain_or_in_a_halt(jo
 
 
 @pytest.mark.parametrize(
-    "job", [accepted_job(rounds=0), accepted_job(), accepted_job([0], stages=2), accepted_job(rounds=5, closes_at=5000)]
+    "job",
+    [
+        accepted_job(rounds=0),
+        accepted_job(),
+        accepted_job([0], stages=2),
+        accepted_job(rounds=5),
+        accepted_job([0], rounds=5, closes_at=5000),
+    ],
 )
 def test_no_record_is_due_before_a_replica_is_complete_or_after_the_job_is_closed(job: Job) -> None:
     assert not explain(job, seconds=7000).is_stalled

@@ -23,7 +23,7 @@ def without_incidents(monkeypatch: pytest.MonkeyPatch) -> None:
 def read(wait: Wait, *, planned_seconds: int = 600, silence: int = 0, pool: int | None = None) -> JobProgress:
     spec, job = make_spec(), accepted_job([0])
     job = replace(job, terms=replace(job.terms, steps=round(planned_seconds / planned_step_seconds(spec))))
-    history = Mock(job=job, steps_seen=0, failure="", metrics={}, validation=[])
+    history = Mock(job=job, failure="", metrics={}, validation=[])
     history.spec = spec
     history.chain.pools.find_pool_number.return_value = pool
     history.chain.network.contact_seconds = CONTACT_SECONDS
@@ -46,6 +46,18 @@ def test_the_reasons_of_idle_workers_are_notes_and_no_wait() -> None:
     progress = read(Wait(skips=("A worker skips the job: it pays too little.",)))
 
     assert (progress.notes, progress.wait) == (("A worker skips the job: it pays too little.",), None)
+
+
+@pytest.mark.parametrize(("recorded_steps", "loss"), [(4, 2.5), (8, None)])
+def test_a_round_without_a_loss_does_not_show_the_previous_one(recorded_steps: int, loss: float | None) -> None:
+    job = accepted_job([0], recorded_steps=recorded_steps)
+    history = Mock(job=job, failure="", metrics={3: {"loss": 2.5}}, validation=[])
+    history.spec = make_spec()
+    history.chain.network.contact_seconds = CONTACT_SECONDS
+
+    progress = read_progress(history, [], Wait(), RunSources())
+
+    assert (progress.step, progress.loss) == (recorded_steps, loss)
 
 
 def test_the_progress_says_what_a_validation_loss_covers() -> None:

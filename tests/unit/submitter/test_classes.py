@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.spec import ComputeClass
-from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.job_time import (
+    worker_seconds,
+)
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -48,7 +50,7 @@ TURING_MEMBERS = [
 
 
 def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token: bool = True, **options: Any) -> Quote:
-    market = online_market(*listings, slashing_classes=slashing, test_token=test_token)
+    market = online_market(*listings, slashing_classes=slashing, test_token=test_token, grace_period=3 * 3600)
     return make_quote(prepare_run(str(tiny_model()), chat_rows(40), Options(**options)), market)
 
 
@@ -56,12 +58,12 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token:
     ("listings", "options", "expected"),
     [
         ([VERIFIER, WORKER], {}, CPU),
-        ([VERIFIER, WORKER, OTHER_WORKER], {}, PORTABLE),
+        ([VERIFIER, listing(1, 20), OTHER_WORKER], {}, PORTABLE),
         ([GPU_VERIFIER, GPU_WORKER], {}, GPU),
         (TURING_MEMBERS, {}, TURING),
         ([*TURING_MEMBERS, GPU_VERIFIER, GPU_WORKER], {"precision": "bf16"}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
-        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "local_steps": 1, "audit": "all"}, PORTABLE),
+        ([VERIFIER, WORKER, OTHER_WORKER], {"stages": 2}, PORTABLE),
         ([VERIFIER, OTHER_VERIFIER, WORKER], {"verifier": OTHER_VERIFIER.account}, PORTABLE),
         ([OTHER_VERIFIER, VERIFIER, WORKER], {}, CPU),
         ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),
@@ -80,7 +82,7 @@ def test_the_cheapest_class_that_can_be_served_is_chosen(
     assert quoted.spec.training.precision == ("bf16" if expected == GPU else "fp32")
 
 
-@pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([WORKER, OTHER_WORKER], "native")])
+@pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([listing(1, 20), OTHER_WORKER], "native")])
 def test_the_other_class_would_cost_more(listings: list[Listing], other: str) -> None:
     chosen, named = (quote_online(VERIFIER, *listings, compute_class=name) for name in (None, other))
     assert chosen.cost.total < named.cost.total
@@ -115,27 +117,23 @@ def test_a_class_that_cannot_be_served_is_refused_with_the_way_out(
 
 
 @pytest.mark.parametrize("slowdown", [2, 5])
-def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slowdown: int) -> None:
+def test_the_price_of_the_portable_class_follows_its_listed_speed(slowdown: int) -> None:
     speed = WORKER.machine.fp32_flops // slowdown
     worker, verifier = listing(1, portable_flops=speed), listing(99, role="verifier", portable_flops=speed)
     native = quote_online(worker, verifier, batch_size=512, steps=100)
     portable = quote_online(worker, verifier, compute_class="portable", batch_size=512, steps=100)
-    assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
+    assert portable.workload.compute_seconds == pytest.approx(slowdown * native.workload.compute_seconds)
     terms, spec = portable.terms, portable.spec
     assert terms.price > native.terms.price
     assert terms.verifier_price > native.terms.verifier_price
-    assert terms.price == int(
-        1.25 * rates.step_price(worker.hourly_price, machines.worker_seconds(spec, worker.machine))
-    )
-    verifier_seconds = machines.verifier_seconds(spec, verifier.machine)
-    assert terms.verifier_price == rates.step_price(verifier.hourly_price, verifier_seconds)
+    assert terms.price == int(1.25 * rates.step_price(worker.hourly_price, worker_seconds(spec, portable.workload)))
 
 
 def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> None:
     sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in ("sample", "all"))
-    assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
+    assert sample.workload.replay_seconds == sample.workload.step_seconds
     assert every.cost.total > sample.cost.total
-    assert "About 15 % of the steps are audited" in summary_text(sample)
+    assert "5 audits in all" in summary_text(sample)
     assert "backdoor" not in summary_text(every)
 
 
@@ -157,10 +155,9 @@ def test_with_a_real_token_the_operator_must_name_the_portable_class() -> None:
 
 def test_the_quote_says_what_a_slow_verifier_costs() -> None:
     usual = quote_online(GPU_WORKER, VERIFIER, OTHER_VERIFIER, steps=100, batch_size=8)
-    training = usual.spec.training
-    speed = int(VERIFIER.machine.portable_flops * usual.workload.audit_seconds(training.batch_size) / 400)
+    speed = int(VERIFIER.machine.portable_flops * usual.workload.replaying.compute_seconds(8) / 400)
     verifiers = (listing(number, role="verifier", portable_flops=speed) for number in (98, 99))
-    slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8)
+    slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8, audit="all")
     assert slow.seconds > 10 * 400 > usual.seconds
     assert "wait longest for the verifier's audits" in summary_text(slow)
     assert "not slashed" in summary_text(slow)

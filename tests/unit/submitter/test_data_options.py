@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.engine.config.fields import read_config
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch
+from sentinel_market.engine.steps.inputs import read_corpus, step_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.train.data.tokenizer import load_tokenizer
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 def examples_in_first_step(quoted: Quote) -> int:
-    microbatches = train_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).microbatches
+    microbatches = step_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0).microbatches
     return sum(len(part.tokens) + int((part.tokens < 0).sum()) for part in microbatches)
 
 

@@ -12,10 +12,10 @@ from sentinel_market.submitter.incidents import describe_incidents
 
 @pytest.mark.parametrize("reason", ["", "it lied"])
 def test_a_drop_has_its_reason_unless_the_finding_has_said_it(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.submitter.incidents.describe_steps", lambda *_: "step 1")
+    monkeypatch.setattr("sentinel_market.submitter.incidents.describe_updates", lambda *_: "update 1")
     lease = Mock(slot=0)
     finding = Mock(accused=lease, replica=0, cursor=0, trigger=Trigger.RULE, details="", reason=reason)
-    round_ = MagicMock(record=MagicMock(dropped=[lease], cursors=()))
+    round_ = MagicMock(record=MagicMock(dropped=[lease]))
     history = MagicMock(findings=[finding], rounds=[round_], burnt_deposits={}, notes={})
     history.job.terms.stages = 1
     history.job.is_over = False

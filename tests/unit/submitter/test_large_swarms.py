@@ -1,4 +1,4 @@
-"""Swarms of 1.1B, 4B and 8B parameters on ordinary cards, with a real token's defaults."""
+"""Jobs of 1.1B, 4B and 8B parameters on ordinary cards, with a real token's defaults."""
 
 from __future__ import annotations
 
@@ -9,35 +9,32 @@ from typing import Any
 
 import pytest
 
-from lab.bench.large_swarms import (
+from lab.bench.forecasts import PRICED_JOBS, format_needs, format_prices, plan_forecast
+from sentinel_market.engine.stages.checks import require_trainable_spec
+from sentinel_market.node.judges import list_able_judges
+from sentinel_market.node.memory import find_worker_shortage
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.rates import step_price
+from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.protocol.pay_waits import settling_seconds
+from sentinel_market.submitter.quoting.listings import find_worker_obstacle
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.utils.amounts import parse_amount
+from sentinel_market.utils.errors import ConfigError
+from testbed.estimates import estimate_job, estimate_rent, hourly_rate
+from testbed.job_requests import (
+    LONGEST_DEADLINE,
     REPLICAS,
     SMALLEST_MACHINES,
     TOKENS,
-    cards_rent,
-    format_comparison,
-    format_requirements,
     make_large_request,
     make_smallest_request,
-    resident_seconds,
 )
-from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.engine.stages.checks import require_trainable_spec
-from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.judges import list_able_judges
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
-from sentinel_market.protocol.limits import StorageCaps
-from sentinel_market.submitter.quoting.listings import find_worker_misfit
-from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
-from sentinel_market.submitter.quoting.swarm import write_spec
-from sentinel_market.utils.amounts import parse_amount
-from sentinel_market.utils.errors import ConfigError
-from testbed.estimates import estimate_job
-from tests.unit.worker.support import accepted_job
-from verifier.jobs.acceptance import require_fair_terms
-from worker.job_selection import require_worthwhile
+from tests.unit.submitter.acceptance import require_accepted
 
 pytestmark = pytest.mark.slow
 POOL: dict[str, Any] = {"crowdfund": "14d", "title": "A model"}
@@ -73,23 +70,8 @@ def check_acceptance(request: JobRequest, plan: JobPlan) -> None:
     assert plan.seconds < terms.deadline
     require_trainable_spec(spec)
 
-    worker = plan.workers[0]
-    policy = JobPolicy(machine=worker.machine, hourly_price=worker.hourly_price)
-    job = accepted_job(terms=terms)
-    pay = require_worthwhile(job, spec, policy, account="", max_deposit=terms.deposit, grace_period=market.grace_period)
-    assert pay >= worker.hourly_price
-    assert (worker_disk_bytes(spec) <= policy.max_disk_bytes) == (spec.model.name != "8B")
-
-    verifier = plan.verifier
-    assert machines.find_verifier_delay(spec, verifier.machine) is None
-    require_fair_terms(
-        spec,
-        terms,
-        hourly_price=verifier.hourly_price,
-        paid_seconds=machines.verifier_seconds(spec, verifier.machine),
-        start_seconds=machines.verifier_start_seconds(spec, verifier.machine),
-        gas_price=market.gas_price,
-    )
+    require_accepted(request, plan)
+    assert (worker_disk_bytes(spec) <= JobPolicy().max_disk_bytes) == (spec.model.name != "8B")
 
 
 def test_the_default_batch_is_halved_for_machines_with_little_memory() -> None:
@@ -100,10 +82,11 @@ def test_the_default_batch_is_halved_for_machines_with_little_memory() -> None:
     assert 2 * plans[0].spec.training.batch_size == plans[1].spec.training.batch_size
 
 
-def draft_job(name: str, **options: Any) -> TrainSpec:
-    request = make_large_request(name, local_steps=500, **options)
-    plan = smallest_plan(name)
-    return write_spec(request, plan.spec.compute_class, plan.workload)
+def draft_job(name: str, **options: Any) -> JobSpec:
+    request = make_large_request(
+        name, local_steps=500, compute_class="native", audit="all", **LONGEST_DEADLINE | options
+    )
+    return plan_job(request).spec
 
 
 def test_a_pool_takes_the_largest_batch_that_a_pc_with_32_gb_holds() -> None:
@@ -111,8 +94,8 @@ def test_a_pool_takes_the_largest_batch_that_a_pc_with_32_gb_holds() -> None:
     larger = draft_job("4B", batch_size=pool.training.batch_size + 1, **POOL)
     pc = SMALLEST_MACHINES["4B"].model_copy(update={"host_bytes": 27 * 10**9})
 
-    assert machines.find_worker_shortage(pool, pc) is None
-    assert machines.find_worker_shortage(larger, pc)
+    assert find_worker_shortage(pool, pc) is None
+    assert find_worker_shortage(larger, pc)
     assert draft_job("4B").training.batch_size > pool.training.batch_size >= 32
 
 
@@ -121,23 +104,33 @@ def test_a_pool_keeps_its_batch_if_that_fits_or_none_does(name: str) -> None:
     assert draft_job(name, **POOL).training == draft_job(name).training
 
 
-def test_the_forecasts_have_the_calculated_requirements() -> None:
-    table = format_requirements({name: smallest_plan(name) for name in TOKENS})
-    assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
+def test_the_forecasts_have_the_calculated_tables() -> None:
+    for table in (format_prices(), format_needs()):
+        assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
 
 
-def test_the_forecasts_have_the_calculated_comparison_with_rented_cards() -> None:
-    table = format_comparison()
-    assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
+def test_lora_on_8b_costs_about_twice_the_rent() -> None:
+    request, plan = plan_forecast(PRICED_JOBS["LoRA on 8B, native"])
+    assert estimate_job(request, plan).price <= 2.1 * estimate_rent(request).price
+    require_accepted(request, plan)
+
+
+@pytest.mark.parametrize("name", ["4B, native", "4B, both classes", "4B, portable"])
+def test_the_verifier_of_4b_gets_a_small_share_that_pays_for_its_card(name: str) -> None:
+    request, plan = plan_forecast(PRICED_JOBS[name])
+    cost = estimate_cost(plan, plan_terms(plan, request.options, request.market), request.market)
+    assert cost.verifier + cost.gas <= 0.15 * cost.total
+    # Its one card cannot work for longer than the job and its settling last.
+    assert cost.verifier >= step_price(plan.verifier.hourly_price, plan.seconds + settling_seconds(plan.spec))
 
 
 def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
-    request = make_large_request("4B", compute_class="native")
-    plan = plan_job(request)
+    request, plan = plan_forecast(PRICED_JOBS["4B, native"])
 
-    assert resident_seconds(plan) / plan.seconds >= 0.6
-    # Workers are paid a quarter more than they ask. The verifier and all fees add about a fifth.
-    assert estimate_job(request, plan).price <= 1.55 * cards_rent(plan)
+    assert plan.spec.training.steps / REPLICAS * plan.workload.compute_seconds / plan.seconds >= 0.6
+    # Workers are paid a quarter more than they ask. The verifier and all fees add about a tenth.
+    cards_rent = REPLICAS * hourly_rate(plan.workload.worker) * plan.seconds / 3600
+    assert estimate_job(request, plan).price <= 1.4 * cards_rent
     assert find_storage_excess(plan.spec, StorageCaps(max_job_bytes=10**13)) is None
 
 
@@ -159,10 +152,10 @@ def test_workers_without_the_disk_are_left_out() -> None:
         plan_job(request)
 
 
-def test_workers_without_the_memory_for_local_steps_are_advised_to_use_stages() -> None:
+def test_workers_without_the_memory_are_advised_to_use_stages() -> None:
     plan = smallest_plan("1.1B")
     small = plan.workers[0].model_copy(update={"machine": plan.workers[0].machine.model_copy(update={"host_bytes": 1})})
-    obstacle = find_worker_misfit(plan.spec, small, make_smallest_request("1.1B").market)
+    obstacle = find_worker_obstacle(make_smallest_request("1.1B"), plan, small, stake=0)
 
     assert obstacle is not None
     assert "--stages" in obstacle.way_out
@@ -179,9 +172,6 @@ def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
     assert able == {judge.account for judge in others}
 
 
-def test_a_model_that_fits_only_with_local_steps_gets_them_or_is_refused_for_its_round() -> None:
-    # Muon would get local steps in any case.
-    request = make_large_request("4B", compute_class="native", steps=64, optimizer="adamw")
-    assert plan_job(request).spec.training.local_steps == 2
+def test_a_round_that_is_shorter_than_its_transfers_is_refused() -> None:
     with pytest.raises(ConfigError, match="longer --round-seconds"):
         plan_job(make_large_request("4B", compute_class="native", round_seconds=600))

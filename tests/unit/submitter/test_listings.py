@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
-from lab.bench.price_table import make_job_request, make_mixed_request
-from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.job_time import (
+    verifier_seconds,
+    worker_seconds,
+)
 from sentinel_market.submitter.quoting.listings import Ranking, rank_workers
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.quote import make_quote
@@ -19,6 +21,7 @@ from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils import amounts
 from sentinel_market.utils.errors import ConfigError
+from testbed.job_requests import make_lora_request, make_portable_request
 from testbed.localnet import UNIT
 from testbed.machines import TEST_MARKET
 from tests.unit.submitter.support import OFFLINE, chat_rows, listing, online_market, summary_text
@@ -34,20 +37,21 @@ def quote(*listings: Listing, **options: Any) -> Quote:
 
 
 def price_of(quoted: Quote, worker: Listing) -> int:
-    return rates.step_price(worker.hourly_price, machines.worker_seconds(quoted.spec, worker.machine))
+    return rates.step_price(
+        worker.hourly_price, worker_seconds(quoted.spec, replace(quoted.workload, worker=worker.machine))
+    )
 
 
 @pytest.mark.slow
-def test_the_one_price_suits_the_cheapest_worker_that_can_do_the_job_and_the_middle_one() -> None:
+def test_the_one_price_suits_the_cheapest_worker_that_can_do_the_job() -> None:
     cheap, middle, small = listing(1, 10), listing(2, 50), listing(4, 1, host_bytes=10**6)
     quoted = quote(listing(3, 90), middle, cheap, small)
     assert quoted.plan.workers == (cheap,)
     assert quoted.cost.total == quoted.budget
-    assert quoted.terms.price == price_of(quoted, middle)
+    assert quoted.terms.price == int(1.25 * price_of(quoted, cheap))
     assert quoted.terms.verifier == VERIFIER.account
-    assert quoted.terms.verifier_price == rates.step_price(
-        10 * CENT, machines.verifier_seconds(quoted.spec, VERIFIER.machine)
-    )
+    seconds = 1.25 * verifier_seconds(quoted.spec, quoted.workload) / quoted.terms.steps
+    assert quoted.terms.verifier_price == rates.step_price(10 * CENT, seconds)
     assert not quoted.warnings
 
 
@@ -64,7 +68,7 @@ def test_each_stage_needs_a_worker_and_the_slower_of_two_sets_the_time() -> None
 @pytest.mark.slow
 def test_a_slow_uplink_gets_fewer_bits() -> None:
     assert quote(listing(1, uplink=10**10)).spec.training.bits == 8
-    assert quote(listing(1, uplink=10**6)).spec.training.bits == 2
+    assert quote(listing(1, uplink=10**6)).spec.training.bits == 4
 
 
 @pytest.mark.parametrize(
@@ -103,7 +107,7 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
     verifier = listing(99, role="verifier", kind="24gb")
     right = listing(3, 75, kind="24gb")
     others = [listing(1, 1, kind="24gb", gpu_bytes=10**9), listing(4, 200, kind="24gb")]
-    request = make_job_request(
+    request = make_lora_request(
         "Llama-3.1-8B",
     )
     request = replace(request, market=online_market(*others, right, verifier))
@@ -112,10 +116,10 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
 
 @pytest.mark.parametrize("cents", [0, 10**9])
 def test_one_false_listing_does_not_set_the_stake(cents: int) -> None:
-    honest = [listing(number, 50, is_busy=True) for number in (1, 2)]
-    stake = quote(*honest, steps=100_000).terms.stake
+    honest = [listing(number, is_busy=True) for number in (1, 2)]
+    stake = quote(*honest, steps=1_000_000).terms.stake
     assert stake > TEST_MARKET.min_stake
-    assert quote(*honest, listing(3, cents), steps=100_000).terms.stake == stake
+    assert quote(*honest, listing(3, cents), steps=1_000_000).terms.stake == stake
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
@@ -130,8 +134,8 @@ def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_work
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("cents", "host_bytes"), [(0, 10**10), (1, 10**6)], ids=["free", "unfit"])
-def test_many_false_listings_do_not_shut_the_honest_worker_out(cents: int, host_bytes: int) -> None:
-    honest = listing(1, 50)
+def test_many_false_listings_do_not_shut_out_a_worker_with_the_usual_price(cents: int, host_bytes: int) -> None:
+    honest = listing(1)
     quoted = quote(honest, listing(2, 5), *(listing(number, cents, host_bytes=host_bytes) for number in range(3, 7)))
     assert quoted.terms.price >= price_of(quoted, honest)
 
@@ -141,12 +145,10 @@ def test_prices_count_in_a_currency_with_few_decimals(monkeypatch: pytest.Monkey
     monkeypatch.setattr(amounts, "_in_use", amounts.Currency(symbol="USD", decimals=6))
     honest = listing(1).model_copy(update={"hourly_price": 10**5})
     overpriced = listing(2).model_copy(update={"hourly_price": 10**9})
+    busy = honest.model_copy(update={"is_busy": True})
+    workers = Ranking(role="worker", needed=1, listings=[overpriced, busy])
 
-    _, plausible = rank_workers(
-        Ranking(role="worker", needed=1, listings=[overpriced, honest]), workload, honest.machine.classes[0]
-    )
-
-    assert plausible == [honest]
+    assert rank_workers(workers, workload.stepping, honest.machine.classes[0], honest.machine).take() == (busy,)
 
 
 def test_a_typo_among_the_allowed_workers_is_named() -> None:
@@ -160,10 +162,10 @@ def test_a_very_slow_worker_is_not_chosen_even_if_it_is_free() -> None:
 
 @pytest.mark.slow
 def test_a_few_false_speeds_do_not_block_the_quote() -> None:
-    """The liar's speed calls for steps that are too large for the verifier to audit."""
-    request = make_mixed_request()
+    """The liar's speed calls for rounds in which the verifier cannot audit the given local steps."""
+    request = make_portable_request(batch_size=8, local_steps=5)
     verifier, honest, *_ = request.market.online
-    liar = listing(50, 0, kind="24gb", classes=honest.machine.classes, portable_flops=10**17, uplink=4 * 10**6)
+    liar = listing(50, 0, kind="24gb", classes=honest.machine.classes, portable_flops=10**17, uplink=10**9)
     with pytest.raises(ConfigError, match="for an audit"):
         plan_job(replace(request, market=online_market(verifier, liar)))
     assert plan_job(replace(request, market=online_market(verifier, liar, honest))).workers == (honest,)
@@ -172,3 +174,7 @@ def test_a_few_false_speeds_do_not_block_the_quote() -> None:
     second_honest = honest.model_copy(update={"account": listing(52).account})
     plan = plan_job(replace(request, market=online_market(verifier, liar, second_liar, honest, second_honest)))
     assert plan.workers[0].machine == honest.machine
+
+
+def test_of_two_equal_cards_the_one_with_the_faster_link_is_chosen() -> None:
+    assert quote(listing(1, uplink=10**6), listing(2)).plan.workers == (listing(2),)

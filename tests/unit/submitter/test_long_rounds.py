@@ -11,15 +11,16 @@ import pytest
 from sentinel_market.coordinator.services.retention import _find_due_steps, _Pruning
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.deployment import Deployment
-from sentinel_market.node.estimates import machines
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, find_storage_excess, plan_storage
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.utils.errors import ConfigError, SpecError
+from sentinel_market.submitter.quoting.summary import computing_share
+from sentinel_market.utils.errors import SpecError
 from testbed.models import make_job_spec
+from tests.unit.submitter.acceptance import require_accepted
 from tests.unit.submitter.support import network, quote
 from tests.unit.submitter.test_swarm_quote import request_at_home
 
@@ -35,15 +36,12 @@ def make_spec(model: ModelSection, local_steps: int, **rounds: Any) -> JobSpec:
 @pytest.mark.parametrize(
     ("local_steps", "seconds", "name", "limit"),
     [
-        (1, 1800, "seconds", 1800),
-        (1, 1800, "audit_seconds", HOUR),
-        (1, 1800, "record_seconds", HOUR),
         (20, HOUR, "seconds", 4 * HOUR),
         (20, HOUR, "audit_seconds", 4 * HOUR),
         (20, 2 * HOUR, "record_seconds", 7 * HOUR),
     ],
 )
-def test_only_long_rounds_of_local_steps_may_plan_long_waits(
+def test_only_long_rounds_may_plan_long_waits(
     lora: ModelSection, local_steps: int, seconds: int, name: str, limit: int
 ) -> None:
     make_spec(lora, local_steps, **{"seconds": seconds, name: limit}).checked()
@@ -60,7 +58,7 @@ def test_a_hanging_step_is_ended_long_before_the_time_of_an_audit(lora: ModelSec
     assert 2 * 300 < max_pass_seconds(spec) < HOUR
 
 
-@pytest.mark.parametrize(("grace_minutes", "stop_minutes"), [(20, 42), (180, 102)])
+@pytest.mark.parametrize(("grace_minutes", "stop_minutes"), [(20, 22), (180, 102)])
 def test_a_stopped_worker_has_time_for_the_slowest_upload_that_it_accepts(
     grace_minutes: int, stop_minutes: int
 ) -> None:
@@ -78,7 +76,7 @@ def test_the_storage_of_local_steps_does_not_grow_with_the_steps_in_a_round(lora
     assert planned_bytes(1000) - planned_bytes(10) < 10**9
 
 
-@pytest.mark.parametrize(("local_steps", "rounds", "due_steps"), [(200, 13, 2400), (200, 14, 51), (1, 1000, 2400)])
+@pytest.mark.parametrize(("local_steps", "rounds", "due_steps"), [(200, 13, 2400), (200, 14, 51)])
 def test_the_coordinator_prunes_as_often_as_a_slow_swarm_uploads(
     lora: ModelSection, local_steps: int, rounds: int, due_steps: int
 ) -> None:
@@ -111,16 +109,16 @@ def test_a_slow_link_gets_long_rounds_and_rare_checkpoints() -> None:
 
     assert HOUR / 2 < spec.rounds.seconds < 4 * HOUR
     assert spec.rounds.checkpoint_steps >= 3 * 4 * spec.rounds.steps
-    assert machines.is_fast_enough(spec, plan.workload.worker)
+    require_accepted(request, plan)
     assert plan_storage(spec).total.size < 50 * checkpoint_bytes(spec)
 
 
 @pytest.mark.slow
-def test_a_given_long_round_is_filled_with_local_steps_or_refused() -> None:
+def test_a_given_long_round_is_filled_with_as_many_local_steps_as_a_pools_judges_can_replay() -> None:
     plan = plan_job(request_at_home(round_seconds=HOUR))
-    assert plan.workload.computing_share(plan.spec) > 0.5
-    with pytest.raises(ConfigError, match="--slashable-minutes"):
-        plan_job(request_at_home({"slashable_period": 8 * HOUR}, round_seconds=HOUR, crowdfund="14d", title="Open"))
+    assert computing_share(plan) > 0.5
+    pool = {"round_seconds": HOUR, "crowdfund": "14d", "title": "Open"}
+    assert plan_job(request_at_home({"slashable_period": 4 * HOUR}, **pool)).spec.rounds.audit_seconds < HOUR / 2
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The quote of a swarm that names a native and the portable class."""
+"""The quote of a job that names a native and the portable class."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ from typing import Any
 
 import pytest
 
-from lab.bench.swarm_price import LONGEST_DEADLINE, simulate
-from lab.bench.swarm_price import make_mixed_request as make_default_request
 from sentinel_market.coordinator.page.views.job import list_training_settings
 from sentinel_market.estimates.memory import RESIDENT, vector_sizes
-from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.judges import require_judges
+from sentinel_market.node.judges import require_judges
+from sentinel_market.node.memory import memory_plans
+from sentinel_market.submitter.quoting.job_time import (
+    verifier_seconds,
+)
+from sentinel_market.submitter.quoting.listings import find_verifier_obstacle
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import accepted_price, plan_terms, worker_price
+from sentinel_market.submitter.quoting.pricing import accepted_price, choose_workers, plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.summary import describe_job
-from sentinel_market.submitter.quoting.swarm import without_outliers
 from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import estimate_job, estimate_rent
+from testbed.job_requests import LONGEST_DEADLINE
+from testbed.job_requests import make_mixed_request as make_default_request
+from tests.unit.submitter.acceptance import require_accepted
 from tests.unit.submitter.support import CLASSES, PORTABLE, listing, online_market, quote
 
 pytestmark = pytest.mark.slow
@@ -57,14 +61,14 @@ def test_five_cards_of_the_verifiers_model_make_sixteen_half_again_as_fast(mixed
     assert (list_kinds(mixed), list_kinds(portable)) == (["cuda", "portable"], ["portable"])
     assert len(mixed.workers) == len(portable.workers) == 16
     assert portable.seconds > 1.5 * mixed.seconds
-    assert simulate(mixed).seconds == pytest.approx(mixed.seconds, rel=0.1)
 
 
 def test_every_step_has_the_native_price_and_every_default_worker_accepts_it(crowd: JobRequest, mixed: JobPlan) -> None:
     price = plan_terms(mixed, crowd.options, crowd.market).price
 
-    assert price == pytest.approx(worker_price(mixed.spec.by_class[0], mixed.workers), rel=0.01)
-    assert all(accepted_price(mixed.spec, worker) <= price for worker in mixed.workers)
+    native = plan_terms(replace(mixed, spec=mixed.spec.by_class[0]), crowd.options, crowd.market).price
+    assert price == native
+    require_accepted(crowd, mixed)
 
 
 def test_64_mixed_cards_cost_about_twice_the_rent_at_most() -> None:
@@ -81,18 +85,20 @@ def test_portable_workers_with_their_own_minimum_raise_the_price_only_as_a_major
 ) -> None:
     by_speed = sorted(mixed.workers, key=lambda worker: worker.machine.half_flops)
     firm = [worker.model_copy(update={"has_default_price": False}) for worker in by_speed[:num_firm]]
-    plan = without_outliers(crowd, replace(mixed, workers=(*firm, *by_speed[num_firm:])))
+    workers, asked = choose_workers(mixed.spec, mixed.workload, (*firm, *by_speed[num_firm:]))
+    plan = replace(mixed, workers=workers, asked_price=asked)
     price, native_price = (plan_terms(item, crowd.options, crowd.market).price for item in (plan, mixed))
 
-    assert (price > native_price) == (num_firm == 11)
+    assert (price > 1.1 * native_price) == (num_firm == 11)
     assert len(plan.workers) > 8
-    assert all(accepted_price(plan.spec, worker) <= price for worker in plan.workers)
+    assert all(accepted_price(plan.spec, plan.workload, worker) <= price for worker in plan.workers)
 
 
 def test_free_workers_do_not_set_a_price_that_shuts_out_later_ones(crowd: JobRequest, mixed: JobPlan) -> None:
     free = tuple(worker.model_copy(update={"hourly_price": 0}) for worker in mixed.workers)
-    price = plan_terms(replace(mixed, workers=free), crowd.options, crowd.market).price
-    assert all(accepted_price(mixed.spec, worker) <= price for worker in mixed.workers)
+    workers, asked = choose_workers(mixed.spec, mixed.workload, free)
+    price = plan_terms(replace(mixed, workers=workers, asked_price=asked), crowd.options, crowd.market).price
+    assert all(accepted_price(mixed.spec, mixed.workload, worker) <= price for worker in mixed.workers)
 
 
 def test_one_fast_card_does_not_shut_out_a_slow_crowd() -> None:
@@ -114,26 +120,29 @@ def test_the_summary_names_both_classes(crowd: JobRequest, mixed: JobPlan) -> No
 
 
 def test_no_update_outlasts_the_planned_audit_and_the_price_assumes_the_slower_class(mixed: JobPlan) -> None:
-    verifier, (native, portable) = mixed.workload.verifier, mixed.spec.by_class
+    native, portable = mixed.spec.by_class
     for spec in (native, portable):
-        seconds = machines.workload_on(spec, verifier).update_audit_seconds(spec.training)
+        seconds = spec.training.local_steps * replace(mixed.workload, spec=spec).replay_seconds
         assert 0.9 * spec.rounds.audit_seconds < seconds < spec.rounds.audit_seconds + 1
     assert 2 * portable.training.local_steps < native.training.local_steps
 
-    prices = [machines.verifier_seconds(spec, verifier) for spec in (native, portable, mixed.spec)]
+    prices = [verifier_seconds(spec, mixed.workload) for spec in (native, portable, mixed.spec)]
     assert prices[0] < prices[1] == prices[2]
 
 
-def test_a_verifier_refuses_a_portable_class_whose_replays_would_outlast_the_plan(mixed: JobPlan) -> None:
-    spec, verifier = mixed.spec, mixed.workload.verifier
+def test_a_verifier_whose_portable_replays_would_outlast_the_plan_is_not_chosen(
+    crowd: JobRequest, mixed: JobPlan
+) -> None:
+    verifier = mixed.workload.verifier
     slow = verifier.model_copy(update={"portable_flops": verifier.portable_flops // 20})
-    assert machines.find_verifier_delay(spec.by_class[0], slow) is None
-    assert machines.find_verifier_delay(spec, slow) is not None
+    plan = replace(mixed, workload=replace(mixed.workload, verifier=slow))
+    assert find_verifier_obstacle(crowd, replace(plan, spec=plan.spec.by_class[0])) is None
+    assert "for an audit" in str(find_verifier_obstacle(crowd, plan))
 
 
 def test_a_verifier_plans_the_weights_of_the_other_class_only_if_they_are_resident(mixed: JobPlan) -> None:
     spec, verifier = mixed.spec, mixed.workload.verifier
-    both, one = (machines.memory_plans(item, verifier, "verifier") for item in (spec, spec.by_class[1]))
+    both, one = (memory_plans(item, verifier, "verifier") for item in (spec, spec.by_class[1]))
     assert both[0].group == RESIDENT
     assert both[0].device_bytes == one[0].device_bytes + sum(vector_sizes(spec))
     assert both[1:] == one[1:] != ()
@@ -149,12 +158,16 @@ def test_cards_of_one_model_leave_the_swarm_open_at_their_own_speed() -> None:
 
 @pytest.mark.parametrize(
     ("options", "kinds"),
-    [({"num_native": 0}, ["portable"]), ({"local_steps": 1, "name": "0.1B"}, None), ({"precision": "bf16"}, ["cuda"])],
+    [
+        ({"num_native": 0}, ["portable"]),
+        ({"replicas": 1, "num_native": 1, "name": "0.1B"}, ["cuda"]),
+        ({"precision": "bf16"}, ["cuda"]),
+    ],
 )
-def test_a_job_that_cannot_use_both_classes_names_one(options: Any, kinds: list[str] | None) -> None:
-    plan = plan_job(make_mixed_request(tokens=TOKENS if kinds else 1e8, **options))
+def test_a_job_that_cannot_use_both_classes_names_one(options: Any, kinds: list[str]) -> None:
+    plan = plan_job(make_mixed_request(tokens=1e10, **options))
     assert plan.spec.portable is None
-    assert kinds in (None, list_kinds(plan))
+    assert list_kinds(plan) == kinds
 
 
 @pytest.mark.parametrize(("weak", "strong"), [("cuda", "portable"), ("portable", "cuda")])

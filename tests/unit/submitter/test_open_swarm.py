@@ -1,4 +1,4 @@
-"""The quote of a swarm whose workers come and go: its one price, its deadline, and its fees when nearly empty."""
+"""The quote of a job whose workers come and go: its one price, its deadline, and its fees when nearly empty."""
 
 from __future__ import annotations
 
@@ -7,17 +7,27 @@ from typing import Any
 
 import pytest
 
-from lab.bench.swarm_price import make_scaling_request
+from sentinel_market.protocol.costs.fees import record_cost, settling_cost
+from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.pay_waits import count_periods, count_replays, count_rounds
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import accepted_price, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration
-from tests.support.staffing import make_open_request, measure
+from testbed.job_requests import make_mixed_request, make_scaling_request
 from tests.unit.submitter.support import quote, summary_text
 
 pytestmark = pytest.mark.slow
+
+
+def make_open_request(tokens: float, *, num_online: int = 64) -> JobRequest:
+    """Return the request for 64 slots, with this many of the 64 cards online. The fastest are the first to be there."""
+    request = make_mixed_request(64, 20, tokens=tokens)
+    online = (*request.market.list_online("verifier"), *request.market.list_online("worker")[:num_online])
+    return replace(request, market=replace(request.market, online=online))
+
 
 REQUEST = make_open_request(1e10)
 
@@ -37,11 +47,17 @@ def with_max_days(request: JobRequest, days: int) -> JobRequest:
 
 
 @pytest.mark.parametrize("num_staffed", [8, 64])
-def test_the_verifier_is_paid_and_the_job_ends_in_time(plan: JobPlan, num_staffed: int) -> None:
-    found = measure(REQUEST, plan, num_staffed)
-    assert found.verifier_pay > 1
-    assert found.deadline > 1.3
-    assert found.seconds == pytest.approx(plan.longest_seconds if num_staffed == 8 else plan.seconds, rel=0.15)
+def test_the_verifier_is_paid_and_the_job_ends_in_time_with_any_staffing(plan: JobPlan, num_staffed: int) -> None:
+    terms, market = terms_of(plan), REQUEST.market
+    for spec in plan.spec.by_class:
+        workload = replace(plan.workload, spec=spec)
+        num_rounds, num_periods = count_rounds(spec, num_staffed), count_periods(spec, num_staffed)
+        seconds = count_replays(spec, num_staffed, 1) * spec.rounds.steps * workload.replay_seconds
+        seconds += num_rounds * workload.merge_seconds(num_staffed)
+        gas = num_rounds * record_cost(spec, market.gas_price, num_staffed=num_staffed)
+        gas += settling_cost(spec, market.gas_price, num_transactions=num_periods)
+        assert terms.verifier_price * terms.steps > gas + step_price(plan.verifier.hourly_price, seconds)
+    assert 4 * plan.seconds < plan.longest_seconds < terms.deadline
 
 
 def test_the_deadline_is_one_and_a_half_times_the_time_with_an_eighth(plan: JobPlan) -> None:
@@ -57,7 +73,6 @@ def test_a_swarm_that_an_eighth_could_not_finish_needs_a_given_deadline() -> Non
 
 
 def test_a_swarm_has_one_price_also_with_a_budget_or_a_given_price(plan: JobPlan) -> None:
-    plan = replace(plan, spec=plan.spec.by_class[-1])  # A mixed job has no margin that a budget could remove.
     usual = terms_of(plan)
     budget = total_cost(usual, usual.price, REQUEST.market.fee_bps) * 9 // 10**19
     reduced, given = terms_of(plan, budget=str(budget)), terms_of(plan, price="1")
@@ -71,13 +86,16 @@ def test_a_swarm_that_is_quoted_before_its_workers_come_suits_cards_of_both_clas
     terms = plan_terms(plan, request.options, request.market)
     assert terms.replicas == 64
     assert len(plan.spec.classes) == 2
-    assert all(accepted_price(plan.spec, worker) <= terms.price for worker in REQUEST.market.list_online("worker"))
+    assert all(
+        accepted_price(plan.spec, plan.workload, worker) <= terms.price
+        for worker in REQUEST.market.list_online("worker")
+    )
 
 
 def test_the_summary_has_both_times_and_one_price() -> None:
     quoted = quote(replicas=16, local_steps=10, steps=3200, audit="all")
     text = summary_text(quoted)
-    assert f"{format_duration(quoted.seconds)} after all have joined" in text
-    assert f"{format_duration(quoted.plan.longest_seconds)} with only 2" in text
+    assert f"estimated {format_duration(quoted.seconds)} after all have joined" in text
+    assert f"only 2 of them, the job takes about {format_duration(quoted.plan.longest_seconds)}" in text
     assert "Every worker gets" in text
     assert quoted.cost.total == quoted.budget

@@ -1,4 +1,4 @@
-"""The quote of a pipeline with local steps, which is replayed whole and sends its tensors through a relay."""
+"""The quote of a pipeline, which is replayed whole and sends its tensors through a relay."""
 
 from __future__ import annotations
 
@@ -8,13 +8,9 @@ from typing import Any
 
 import pytest
 
-from lab.bench.price_table import make_job_request
-from lab.bench.swarm_price import make_swarm_request
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.estimates.memory import RESIDENT
-from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.judges import judging_seconds
-from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.node.memory import find_judge_shortage, find_worker_shortage, list_memory_plans
 from sentinel_market.protocol.costs import storage
 from sentinel_market.protocol.job import JobSpec, PortableSection
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -23,6 +19,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.hyperparameters import choose_local_steps
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.evidence_folder import max_tensors_bytes
+from testbed.job_requests import make_pretraining_request
 from tests.unit.submitter.support import PORTABLE
 
 STAGES, REPLICAS = 4, 2
@@ -30,7 +27,7 @@ STAGES, REPLICAS = 4, 2
 
 def make_request(**options: Any) -> JobRequest:
     options = {"stages": STAGES, "replicas": REPLICAS, "batch_size": 32, "microbatch_size": 4} | options
-    request = make_swarm_request("0.6B", link={}, verifier_gb=64, **options)
+    request = make_pretraining_request("0.6B", link={}, verifier_gb=64, **options)
     online = (*request.market.list_online("verifier"), *request.market.list_online("worker")[: STAGES * REPLICAS])
     return replace(request, market=replace(request.market, online=online))
 
@@ -58,16 +55,19 @@ def device_bytes(spec: TrainSpec, *, is_verifier: bool) -> int:
 
 
 @pytest.mark.parametrize("options", [{}, {"optimizer": "muon"}, {"optimizer": "adamw", "bits": 1}])
-def test_a_pipeline_gets_local_steps_like_any_other_swarm(options: dict[str, Any]) -> None:
+def test_a_pipeline_gets_local_steps_like_any_other_job(options: dict[str, Any]) -> None:
     spec = plan_job(make_request(steps=400, **options)).spec
     assert (spec.parallelism.stages, spec.training.optimizer) == (STAGES, options.get("optimizer", "muon"))
-    assert spec.training.has_local_steps
+    assert spec.rounds.steps == 10
 
 
 def test_a_local_run_chooses_the_same_local_steps_with_and_without_stages(plan: JobPlan) -> None:
     request = make_request(steps=400)
-    whole = replace(plan.workload, parallelism=in_one_stage(plan.spec).parallelism)
-    assert [choose_local_steps(item, request.shape, request.options) for item in (plan.workload, whole)] == [10, 10]
+    whole = replace(plan.workload.stepping, parallelism=in_one_stage(plan.spec).parallelism)
+    assert [choose_local_steps(item, request.shape, request.options) for item in (plan.workload.stepping, whole)] == [
+        10,
+        10,
+    ]
 
 
 def test_a_pipeline_names_one_class(plan: JobPlan) -> None:
@@ -96,8 +96,8 @@ def test_a_worker_holds_one_stage_and_a_verifier_or_a_judge_all(plan: JobPlan) -
     assert device_bytes(with_adamw, is_verifier=False) - worker_bytes == pytest.approx(moments_bytes / STAGES, rel=0.02)
     assert device_bytes(with_adamw, is_verifier=True) - verifier_bytes == pytest.approx(moments_bytes, rel=0.02)
     small = plan.workload.worker.model_copy(update={"gpu_bytes": worker_bytes})
-    assert machines.find_worker_shortage(spec, small) is None
-    assert "GPU memory" in str(machines.find_judge_shortage(spec, small))
+    assert find_worker_shortage(spec, small) is None
+    assert "GPU memory" in str(find_judge_shortage(spec, small))
 
 
 def test_only_a_whole_model_streams_its_trained_layers(plan: JobPlan) -> None:
@@ -108,7 +108,7 @@ def test_only_a_whole_model_streams_its_trained_layers(plan: JobPlan) -> None:
 def test_a_judge_replays_and_downloads_as_much_as_for_the_model_in_one_stage(plan: JobPlan) -> None:
     spec = with_training(plan.spec, local_steps=1000)
     whole = in_one_stage(spec)
-    seconds = [judging_seconds(machines.workload_on(job, plan.verifier.machine), job) for job in (spec, whole)]
+    seconds = [job.parallelism.stages * replace(plan.workload, spec=job).replay_seconds for job in (spec, whole)]
     weights_bytes = 4 * spec.model.trained_in_stage(stages=1)
     messages_bytes = 1000 * (storage.MESSAGE_BYTES + 256)
 
@@ -130,13 +130,3 @@ def test_the_storage_has_a_message_for_each_stage_and_step_and_no_tensors(plan: 
     assert storage.plan_storage(larger).worker.messages == planned.worker.messages
     assert storage.plan_storage(larger).worker.size == pytest.approx(planned.worker.size, rel=0.01)
     assert storage.worker_disk_bytes(spec) < storage.worker_disk_bytes(in_one_stage(spec)) / 2
-
-
-@pytest.mark.parametrize(
-    ("options", "has_local_steps"),
-    [({}, True), ({"replicas": 2}, True), ({"local_steps": 1}, False), ({"round_steps": 4}, False)],
-)
-def test_a_pipeline_takes_local_steps_by_default(options: dict[str, int], has_local_steps: bool) -> None:
-    plan = plan_job(make_job_request("Llama-3.1-8B", stages=2, steps=40, **options))
-
-    assert plan.spec.training.has_local_steps == has_local_steps

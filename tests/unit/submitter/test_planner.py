@@ -8,20 +8,25 @@ from typing import Any
 
 import pytest
 
-from lab.bench.price_table import CONFIGS, make_job_request
 from sentinel_market.engine.config.spec import TrainingSection
 from sentinel_market.estimates.memory import stage_device_bytes
-from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.estimates.step_time import Workload
 from sentinel_market.submitter import Quote
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.job_time import (
+    JobWorkload,
+    working_seconds,
+)
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.submitter.quoting.solo import add_rounds
+from sentinel_market.submitter.quoting.traffic import boundary_bytes_of
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
+from testbed.job_requests import CONFIGS, make_lora_request
 from testbed.machines import MACHINES
+from testbed.shapes import llama_spec
 from tests.unit.submitter.support import network, quote, sparse_model, summary_text
 
 pytestmark = pytest.mark.slow
@@ -58,7 +63,12 @@ def test_a_cpu_computes_in_fp32() -> None:
     ("size", "machine", "options", "problem"),
     [
         ("8B", {"gpu_bytes": 10**9}, {}, "GB of free GPU memory"),
-        ("8B", {"gpu_bytes": 10**12, "host_bytes": 10**13}, {"method": "full"}, "checkpoint.*--method lora"),
+        (
+            "8B",
+            {"gpu_bytes": 10**12, "host_bytes": 10**13, "disk_bytes": 10**13},
+            {"method": "full"},
+            "merge a round.*smaller model",
+        ),
         ("small", {"uplink": 10**6}, {"method": "full"}, "1 Mbit/s.*--method lora"),
     ],
 )
@@ -70,63 +80,65 @@ def test_a_refusal_names_the_limit(
 
 
 def test_a_worker_earns_its_hourly_price() -> None:
-    request = make_job_request("Llama-3.1-8B")
+    request = make_lora_request("Llama-3.1-8B")
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, request.market)
-    hours = plan.workload.working_seconds(plan.spec) / 3600
+    hours = working_seconds(plan.spec, [plan.workload], 1) / 3600
     assert terms.price * terms.steps / 1e18 / hours == pytest.approx(1.25 * 0.75, rel=0.01)
 
 
 def test_a_model_that_does_not_fit_is_streamed_unless_it_is_split() -> None:
     def plan_8b(stages: int | None = None, **figures: int) -> JobPlan:
         machine = MACHINES["24gb"].model_copy(update={"gpu_bytes": 16 * 10**9, "host_bytes": 24 * 10**9} | figures)
-        return plan_job(make_job_request("Llama-3.1-8B", machine, stages=stages))
+        return plan_job(make_lora_request("Llama-3.1-8B", machine, stages=stages))
 
     streamed = plan_8b()
     assert streamed.spec.parallelism.stages == 1
-    assert streamed.workload.streaming
+    assert streamed.workload.stepping.streaming
     for uplink, activation_bits in ((2 * 10**7, 4), (10**10, None)):
         split = plan_8b(stages=2, uplink=uplink)
-        assert not split.workload.streaming
+        assert not split.workload.stepping.streaming
         assert split.spec.training.activation_bits == activation_bits
 
 
 def test_a_base_that_fits_no_disk_is_refused_until_it_has_4_bits() -> None:
-    machine = MACHINES["24gb"].model_copy(update={"disk_bytes": 10**10})
+    machine = MACHINES["24gb"].model_copy(update={"disk_bytes": 13 * 10**9})
     with pytest.raises(ConfigError, match=r"GB of disk.*--quantization nf4"):
-        plan_job(make_job_request("Llama-3.1-8B", machine, stages=1))
-    plan_job(make_job_request("Llama-3.1-8B", machine, quantization="nf4"))
+        plan_job(make_lora_request("Llama-3.1-8B", machine, stages=1))
+    plan_job(make_lora_request("Llama-3.1-8B", machine, quantization="nf4"))
 
 
 def test_checkpointing_costs_a_pass_and_16_bits_halve_the_activations() -> None:
-    workload = plan_job(make_job_request("Llama-3.1-8B", stages=2)).workload
-    plain = replace(workload, activation_checkpointing=False, activation_bits=None)
+    plan = plan_job(make_lora_request("Llama-3.1-8B", stages=2))
+    workload = plan.workload.stepping
+    plain = replace(workload, activation_checkpointing=False)
     assert workload.compute_seconds(4) == pytest.approx(1.5 * plain.compute_seconds(4))
-    assert 2 * plain.boundary_bits(4) == replace(plain, precision="fp32").boundary_bits(4)
+    trainings = (replace(plan.spec.training, activation_bits=None, precision=name) for name in ("bf16", "fp32"))
+    half, full = (boundary_bytes_of(replace(plan.spec, training=training), 4) for training in trainings)
+    assert 2 * half == full
 
 
 def test_a_pipeline_sends_at_most_one_tensor_in_a_round_trip() -> None:
     distant = MACHINES["24gb"].model_copy(update={"uplink": 10**11, "round_trip_ms": 2000})
-    workload = plan_job(make_job_request("Llama-3.1-8B", distant, stages=2, microbatch_size=1)).workload
-    assert workload.compute_seconds(100) < 100 * 2 < workload.step_seconds(100, 8)
+    workload = plan_job(make_lora_request("Llama-3.1-8B", distant, stages=2, microbatch_size=1, batch_size=40)).workload
+    assert workload.compute_seconds < 40 * 2 < workload.step_seconds
 
 
 def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
-    plan = plan_job(make_job_request("Llama-3.1-8B", batch_size=64))
-    workload, training = plan.workload, replace(plan.spec.training, steps=5000)
-    assert not plan.spec.rounds.keep_history
-    rounds = add_rounds(workload, replace(plan.spec, training=training), Options(keep_history=True)).rounds
-    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    plan = plan_job(make_lora_request("Llama-3.1-8B", batch_size=256, steps=5000, keep_history=True))
+    workload, rounds = plan.workload, plan.spec.rounds
     assert rounds.keep_history
     assert rounds.steps == 8
-    assert rounds.seconds >= 8 * step_seconds > 300
-    assert workload.checkpoint_seconds() <= 0.1 * rounds.checkpoint_steps * step_seconds
+    assert rounds.seconds >= 8 * workload.step_seconds > 1800
+    assert workload.checkpoint_seconds <= 0.05 * rounds.checkpoint_steps * workload.step_seconds
 
 
-def plan_short_rows(num_rows: int, **changes: Any) -> tuple[JobWorkload, TrainingSection]:
-    """Plan 8B for rows of 128 tokens, on a GPU whose link is no limit."""
-    request = make_job_request("Llama-3.1-8B", MACHINES["24gb"].model_copy(update={"uplink": 10**11}))
-    workload = replace(plan_job(request).workload, mean_length=128, **changes)
+def plan_short_rows(num_rows: int, **changes: Any) -> tuple[Workload, TrainingSection]:
+    """Plan a local run of 8B for rows of 128 tokens."""
+    request = make_lora_request("Llama-3.1-8B")
+    workload = replace(
+        plan_job(request).workload.stepping, local_steps=0, activation_checkpointing=True, mean_length=128, **changes
+    )
     workload = replace(workload, microbatch_size=choose_microbatch_size(workload))
     shape = DataShape(sequences=num_rows, examples=num_rows, mean_length=128, validation_sequences=0)
     return workload, plan_training(workload, shape, Options())
@@ -145,3 +157,10 @@ def test_a_small_dataset_keeps_its_updates_on_a_gpu(num_rows: int, batch_size: i
     _, training = plan_short_rows(num_rows)
     assert training.batch_size == batch_size
     assert training.steps == steps
+
+
+def test_a_worker_with_room_for_the_activations_does_not_charge_for_recomputing_them() -> None:
+    spec = llama_spec("8B", quantization="none", seq_len=2048, steps=1000, batch_size=64, local_steps=20)
+    cards = MACHINES["24gb"], MACHINES["24gb"].model_copy(update={"gpu_bytes": 80 << 30})
+    small, large = (JobWorkload(spec=spec, worker=card, verifier=card).step_seconds for card in cards)
+    assert large < 0.7 * small

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.bench.swarm_price import CONFIGS, LONGEST_DEADLINE, make_scaling_request
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.protocol.costs.fees import storage_cost
@@ -33,6 +32,7 @@ from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import prepare_base, write_tokenizer
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.errors import ConfigError
+from testbed.job_requests import CONFIGS, LONGEST_DEADLINE, make_scaling_request
 from testbed.localnet import UNIT
 from tests.support.hostile_tokenizers import holds_secret, run_code, steal_file
 from tests.unit.submitter.support import (
@@ -106,16 +106,16 @@ def test_the_coordinators_share_of_the_smallest_pledge_pays_for_a_download(opene
     income = terms.storage_fee + coordinator_fee(terms.price * terms.steps, PRICED.fee_bps)
     download = storage_cost((spec.data.size + checkpoint_bytes(spec)) * 10 * 86_400, PRICED.storage_price)
     assert income * opened.pool.min_pledge >= download * opened.budget > 0
-    assert opened.pool.min_pledge < opened.budget // 50
+    assert opened.pool.min_pledge < opened.budget // 20
 
 
 def test_nobody_can_back_a_swarm_whose_cheats_cannot_be_slashed(opened: Quote) -> None:
     pool = Mock(state="funding", missing=1, min_pledge=1)
-    solo = PoolReview(pool=pool, spec=opened.spec, proposal=Mock(), prices=(), can_slash=False)
-    swarm = replace(solo, spec=replace(opened.spec, parallelism=replace(opened.spec.parallelism, replicas=2)))
-    assert solo.check_pledge(1) == replace(swarm, can_slash=True).check_pledge(1) == 1
+    review = PoolReview(pool=pool, spec=opened.spec, proposal=Mock(), prices=(), can_slash=False)
+    audited = replace(opened.spec, verification=replace(opened.spec.verification, audit="all"))
+    assert replace(review, spec=audited).check_pledge(1) == replace(review, can_slash=True).check_pledge(1) == 1
     with pytest.raises(ConfigError, match="does not slash"):
-        swarm.check_pledge(1)
+        review.check_pledge(1)
 
 
 def test_default_prices_are_not_called_high(opened: Quote) -> None:
@@ -126,17 +126,18 @@ def test_default_prices_are_not_called_high(opened: Quote) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compute_class", ["native", "portable"])
-def test_a_tiny_swarm_that_mostly_waits_is_called_high_only_if_it_is_inflated(compute_class: str) -> None:
+def test_a_tiny_job_that_mostly_waits_is_called_high_only_if_it_is_inflated(compute_class: str) -> None:
     quoted = quote(steps=40, replicas=8, compute_class=compute_class)
     assert not any(price.is_high for price in compare(quoted).values())
     assert compare(quoted, price=6 * quoted.terms.price)["workers"].is_high
 
 
 def test_needlessly_short_rounds_at_most_double_the_networks_price(opened: Quote) -> None:
-    spec = opened.spec
-    swarm = replace(spec, parallelism=replace(spec.parallelism, replicas=2))
-    alone = compare(opened)["workers"].usual
-    assert alone < compare(replace(opened, spec=swarm))["workers"].usual <= 2 * alone
+    def usual_price(local_steps: int) -> int:
+        spec = replace(opened.spec, training=replace(opened.spec.training, local_steps=local_steps))
+        return compare(replace(opened, spec=spec))["workers"].usual
+
+    assert usual_price(4000) < usual_price(1) <= 2 * usual_price(4000)
 
 
 @pytest.mark.slow

@@ -12,11 +12,11 @@ import pytest
 from sentinel_market.engine.config.fields import get_options
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.models.base_model import require_base_model
-from sentinel_market.engine.steps.inputs import read_corpus, train_batch
+from sentinel_market.engine.steps.inputs import read_corpus, step_batch
 from sentinel_market.estimates.memory import stage_bytes
-from sentinel_market.node.estimates.workload import downlink
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
+from sentinel_market.submitter.quoting.summary import computing_share
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
 from tests.unit.submitter.support import (
@@ -52,8 +52,8 @@ def test_defaults(epochs: int) -> None:
     assert validation_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
     assert training.bits == 8
     assert quoted.spec.verification.audit == "sample"
-    assert quoted.spec.verification.num_audits == 20
-    assert plan(epochs=epochs, optimizer="adamw").spec.training == training
+    assert quoted.spec.verification.num_audits == 5
+    assert plan(epochs=epochs, optimizer="adamw").spec.training == replace(training, local_steps=0)
 
 
 def test_long_examples_do_not_set_the_size_of_all_steps(tmp_path: Path) -> None:
@@ -61,22 +61,22 @@ def test_long_examples_do_not_set_the_size_of_all_steps(tmp_path: Path) -> None:
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
     quoted = plan(model, rows=[*ROWS, *long_rows])
     corpus = read_corpus(quoted.spec, quoted.data)
-    batches = [train_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
+    batches = [step_batch(quoted.spec, corpus, cursor) for cursor in range(21)]
     tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
     assert quoted.spec.model.seq_len > 960
     assert tokens[10] < 300
     assert quoted.spec.training.steps >= plan(model).spec.training.steps
 
 
-def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -> None:
-    fast, slow, slower, slowest = (quote(base, market=network(uplink=mbps * 10**6)) for mbps in (1000, 20, 10, 1))
-    assert fast.spec.training.batch_size < slow.spec.training.batch_size < slowest.spec.training.batch_size
-    assert [quoted.spec.training.bits for quoted in (fast, slow, slower, slowest)] == [8, 8, 4, 2]
-    assert 50 <= slowest.spec.training.steps < 55
-    assert slowest.workload.computing_share(slowest.spec) < 0.5 < fast.workload.computing_share(fast.spec)
+def test_a_slow_uplink_takes_fewer_bits_and_is_named(base: Path) -> None:
+    fast = quote(base, market=network(uplink=10**9, fp32_flops=10**8), local_steps=50)
+    slow = quote(base, market=network(uplink=10**6))
+    assert [quoted.spec.training.bits for quoted in (fast, slow)] == [8, 4]
+    assert computing_share(slow.plan) < computing_share(fast.plan)
     assert "wait longest" not in summary_text(fast)
-    given = quote(base, market=network(uplink=10**6), batch_size=3, bits=8)
-    assert given.spec.training.batch_size == 3
+    workers = network(uplink=10**5).list_online("worker")
+    market = replace(NETWORK, online=(*network(uplink=10**9).list_online("verifier"), *workers))
+    given = quote(base, market=market, batch_size=1, bits=8, local_steps=2, steps=40)
     assert given.spec.training.bits == 8
     assert "wait longest for their links" in summary_text(given)
 
@@ -97,9 +97,9 @@ def test_a_local_run_of_32_bits_continues_on_a_network_with_fewer() -> None:
 
 
 def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
-    slow = quote(base, market=network(fp32_flops=10**7))
+    slow = quote(base, market=replace(network(fp32_flops=10**7), grace_period=86_400))
     assert slow.spec.training.batch_size == plan(base).spec.training.batch_size
-    assert slow.workload.audit_seconds(slow.spec.training.batch_size) > 150
+    assert slow.workload.replay_seconds > 150
 
 
 def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
@@ -116,7 +116,7 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
         assert part in summary_text(quoted)
     workers = [worker.account for worker in NETWORK.list_online("worker")]
     pipeline = summary_text(quote(base, method="full", stages=2, local_steps=1, steps=86, allowed_workers=workers))
-    for part in ("About 36 % of the steps are audited", "stays frozen"):
+    for part in ("5 audits in all", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline
 
@@ -167,7 +167,7 @@ def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
         ({"allowed_workers": ["0x" + "0" * 40]}, "zero address"),
         ({"stake": "0.5"}, "stake is 0.5; .* 1 to"),
         ({"stake": "100"}, "stake is 100; .* the slot's pay"),
-        ({"price": "1" + "0" * 20}, "price is 1"),
+        ({"price": "1" + "0" * 20, "stake": "1"}, "price is 1"),
     ],
 )
 def test_a_wrong_option_is_named(options: dict[str, Any], sentence: str) -> None:
@@ -189,7 +189,7 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
     continued, whole = training_config(second), training_config(first.spec)
     assert list(map(continued.learning_rate_at, range(38))) == list(map(whole.learning_rate_at, range(2, 40)))
     corpus = read_corpus(second, first.data)
-    expected, actual = train_batch(first.spec, corpus, 0, 7), train_batch(second, corpus, 0, 5)
+    expected, actual = step_batch(first.spec, corpus, 7), step_batch(second, corpus, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
     assert second.training.beta2 == 0.99
     assert continue_from(first, beta2=0.95).spec.training.beta2 == 0.95
@@ -219,8 +219,8 @@ def test_a_continued_job_still_audits_every_step() -> None:
 
 
 def test_the_timeout_allows_for_the_download_of_a_checkpoint(base: Path) -> None:
-    slow = quote(base, market=network(uplink=10**6))
-    download_seconds = 8 * slow.workload.checkpoint_bytes / downlink(slow.workload.worker)
+    slow = quote(base, market=network(uplink=5 * 10**5))
+    download_seconds = slow.workload.catch_up_seconds(0)
     assert download_seconds > 10
     assert (
         slow.spec.rounds.timeout_seconds

@@ -7,18 +7,19 @@ from typing import Any
 
 import pytest
 
-from lab.bench.price_table import make_mixed_request
-from sentinel_market.estimates.workload import count_evaluations
-from sentinel_market.node.estimates import machines
+from sentinel_market.estimates.step_time import count_evaluations
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.submitter.quoting.listings import find_verifier_obstacle
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.quote import _check_times
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.utils.errors import ConfigError
+from testbed.job_requests import make_portable_request
 from testbed.machines import MACHINES
+from tests.unit.submitter.acceptance import require_accepted
 from tests.unit.submitter.support import listing
 
 pytestmark = pytest.mark.slow
@@ -28,27 +29,25 @@ GPU, SERVER = MACHINES["24gb"], MACHINES["cpu server"]
 
 def plan(slowdown: float = 1, **options: Any) -> JobPlan:
     verifier = SERVER.model_copy(update={"portable_flops": int(SERVER.portable_flops / slowdown)})
-    return plan_job(make_mixed_request(verifier, **{"batch_size": 8} | options))
+    request = make_portable_request(verifier, **{"batch_size": 8} | options)
+    return plan_job(replace(request, market=replace(request.market, grace_period=3 * 3600)))
 
 
-def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
+def test_local_steps_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
     fast, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1))
-    assert fast.verification.num_audits == 20
-    assert slow.verification.num_audits == 0
-    count_audits = plan().workload.count_audits
-    assert count_audits(fast) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
+    assert fast.training.local_steps > slow.training.local_steps
     assert count_evaluations(fast.training) > count_evaluations(slow.training) >= 2
 
 
 def test_what_the_options_give_is_kept() -> None:
-    spec = plan(num_audits=7, round_steps=9, eval_sequences=5).spec
+    spec = plan(num_audits=7, local_steps=3, eval_sequences=5).spec
     assert spec.verification.num_audits == 7
-    assert spec.rounds.steps == 9
+    assert spec.rounds.steps == 3
     assert spec.training.eval_sequences == 5
 
 
 def test_the_worker_is_paid_for_its_waits() -> None:
-    request = make_mixed_request()
+    request = make_portable_request()
     planned = plan_job(request)
     terms = plan_terms(planned, request.options, request.market)
     hourly = rates.hourly_price(terms.price, planned.seconds / terms.steps)
@@ -59,40 +58,42 @@ def test_the_worker_is_paid_for_its_waits() -> None:
 def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None:
     planned = plan(**options)
     spec, workload = planned.spec, planned.workload
-    assert 1.25 * workload.round_checking_seconds(spec) < max_stall_seconds(spec)
-    assert 2 * workload.audit_seconds(spec.training.microbatch_size) < max_pass_seconds(spec)
+    assert 1.25 * spec.rounds.audit_seconds < max_stall_seconds(spec)
+    assert 2 * workload.replay_seconds < max_pass_seconds(spec)
+    require_accepted(make_portable_request(), planned)
 
 
 def test_a_verifier_that_is_too_slow_is_refused_with_the_way_out() -> None:
     with pytest.raises(ConfigError, match=r"too slow, with .* for an audit.*--batch-size"):
-        plan(10, stages=1)
-    assert plan(10, stages=1, batch_size=2).spec.rounds.audit_seconds > 0
+        plan(3, batch_size=32)
+    assert plan(3, batch_size=2).spec.rounds.audit_seconds > 0
 
 
-def test_a_verifier_serves_only_a_job_that_plans_for_its_speed() -> None:
-    assert machines.can_audit_in_time(plan().spec, SERVER)
-    assert not machines.can_audit_in_time(plan(1 / 30).spec, SERVER)
+def test_a_slow_verifier_is_not_chosen_for_rounds_that_a_fast_one_could_audit() -> None:
+    fast = plan(1 / 30)
+    slow = replace(fast, workload=replace(fast.workload, verifier=SERVER))
+    assert find_verifier_obstacle(make_portable_request(), fast) is None
+    assert "for an audit" in str(find_verifier_obstacle(make_portable_request(), slow))
 
 
 def test_a_fast_verifier_is_preferred() -> None:
-    request = make_mixed_request(batch_size=8)
+    request = make_portable_request(batch_size=8)
     online = request.market.online
     fast = listing(99, role="verifier", kind="24gb", classes=online[0].machine.classes)
     admitted = (online[0].account, fast.account)
     market = replace(request.market, admitted=admitted, online=(*online, fast))
     planned = plan_job(replace(request, market=market))
     assert planned.verifier == fast
-    assert planned.spec.verification.num_audits == 20
 
 
 def test_short_periods_get_a_warning() -> None:
     def warnings(grace_period: int, **options: Any) -> str:
-        request = make_mixed_request(**options)
+        request = make_portable_request(**options)
         planned, market = plan_job(request), replace(request.market, grace_period=grace_period)
         return " ".join(_check_times(planned, plan_terms(planned, request.options, market), market))
 
     assert not warnings(3 * 3600)
-    assert "grace period" in warnings(600)
+    assert "grace period" in warnings(600, audit="all")
     assert "--deadline-hours" in warnings(3 * 3600, deadline_hours=1)
 
 

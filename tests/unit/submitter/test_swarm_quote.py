@@ -1,4 +1,4 @@
-"""The quote of a swarm: its local steps, its audits, and the jobs that it refuses."""
+"""The quote of a job: its local steps, its audits, and the jobs that it refuses."""
 
 from __future__ import annotations
 
@@ -7,38 +7,34 @@ from typing import Any
 
 import pytest
 
-from lab.bench.swarm_price import (
-    GIGABIT,
-    ideal_seconds,
-    make_paper_request,
-    make_scaling_request,
-    make_swarm_request,
-    simulate,
-)
-from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.node.estimates import machines
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.memory import memory_plans
 from sentinel_market.protocol import pay_waits
 from sentinel_market.protocol.costs import fees, storage
-from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.job import JobSpec, LocalStepsKind, SoloKind
-from sentinel_market.submitter import Options
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.submitter.quoting.job_time import (
+    start_seconds,
+    verifier_seconds,
+    worker_seconds,
+)
+from sentinel_market.submitter.quoting.listings import find_missed_round, find_worker_obstacle
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.amounts import format_amount
-from sentinel_market.utils.errors import ConfigError, SpecError, UserError
+from sentinel_market.utils.errors import ConfigError, SpecError
 from sentinel_market.utils.text import format_duration
+from testbed.job_requests import GIGABIT, make_pretraining_request, make_scaling_request
+from testbed.machines import MACHINES
+from tests.unit.submitter.acceptance import require_accepted
 from tests.unit.submitter.support import continue_from, network, quote, summary_text
-from tests.unit.worker.support import accepted_job
-from worker.job_selection import require_worthwhile
 
 POOL: dict[str, Any] = {"crowdfund": "14d", "title": "Open"}
 
 
 def request_at_home(market: dict[str, Any] | None = None, **options: Any) -> JobRequest:
-    request = make_swarm_request("0.6B", **{"link": {}, "verifier_gb": 64, "replicas": 4, "stages": 1} | options)
+    request = make_pretraining_request("0.6B", **{"link": {}, "verifier_gb": 64, "replicas": 4, "stages": 1} | options)
     online = (*request.market.list_online("verifier"), *request.market.list_online("worker")[:4])
     return replace(request, market=replace(request.market, **{"online": online} | (market or {})))
 
@@ -58,7 +54,7 @@ def test_slow_cards_do_not_shrink_the_microbatches_of_a_fast_one() -> None:
 def test_saved_checkpoints_take_time_and_too_many_are_refused(home: JobPlan) -> None:
     training = replace(home.spec.training, save_steps=home.spec.training.steps // 10)
     saving = replace(home.spec, training=training)
-    assert home.workload.working_seconds(saving) > home.workload.working_seconds(home.spec)
+    assert replace(home, spec=saving).seconds > home.seconds
     with pytest.raises(SpecError, match="save_steps is 1;"):
         plan_job(request_at_home(save_steps=1))
 
@@ -68,39 +64,53 @@ def with_replicas(spec: JobSpec, replicas: int) -> JobSpec:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "slots", "verifier_gb"), [("0.6B", 128, 32), ("4B", 176, 128)])
-def test_the_jobs_of_the_paper_are_accepted(name: str, slots: int, verifier_gb: int, tmp_path: Any) -> None:
-    request = make_paper_request(name)
+@pytest.mark.parametrize(("name", "stages", "card"), [("0.6B", 8, "24gb"), ("4B", 11, "80gb")])
+def test_the_jobs_of_the_paper_are_accepted_by_a_large_coordinator(name: str, stages: int, card: str) -> None:
+    request = make_pretraining_request(name, link=GIGABIT, verifier_gb=128, stages=stages, replicas=16, batch_size=32)
+    memory = {"gpu_bytes": MACHINES[card].gpu_bytes}  # A verifier holds all stages.
+    verifiers = request.market.list_online("verifier")
+    verifiers = [item.model_copy(update={"machine": item.machine.model_copy(update=memory)}) for item in verifiers]
+    online = (*verifiers, *request.market.list_online("worker"))
+    market = replace(
+        request.market, online=online, caps=StorageCaps(max_relay_bytes=100 * 10**9, max_job_bytes=2 * 10**13)
+    )
+    request = replace(request, market=market)
     plan = plan_job(request)
-    terms = plan_terms(plan, request.options, request.market)
+    terms = plan_terms(plan, request.options, market)
 
-    assert terms.stages * terms.replicas == slots
-    assert terms.steps == 16 * 5000
-    assert plan.workload.verifier.host_bytes == verifier_gb * 10**9
-    assert find_storage_excess(plan.spec, CoordinatorSettings(directory=tmp_path).caps) is None
+    assert (len(plan.workers), terms.steps) == (16 * stages, 16 * 5000)
     assert plan.seconds < terms.deadline
-    assert plan.seconds == pytest.approx(simulate(plan).seconds, rel=0.15)
+    require_accepted(request, plan)
 
 
-def test_home_links_get_local_steps_and_keep_most_of_their_speed(home: JobPlan) -> None:
-    training, workload = home.spec.training, home.workload
-    assert training.local_steps >= 100
-    busy_seconds = workload.compute_seconds(training.batch_size) + workload.inner_seconds(workload.worker)
-    assert busy_seconds > 0.5 * workload.pace_seconds(training.batch_size, training.bits)
+def test_a_round_hides_the_transfers_of_home_links(home: JobPlan) -> None:
+    assert home.spec.training.local_steps >= 100
+    assert home.workload.step_seconds >= 0.75 * worker_seconds(home.spec, home.workload)
 
 
-def test_chosen_local_steps_from_scratch_use_muon_and_count_its_time(home: JobPlan) -> None:
+def test_a_job_from_scratch_uses_muon_and_counts_its_time(home: JobPlan) -> None:
     assert home.spec.training.optimizer == "muon"
-    with_adamw = replace(home.workload, inner_optimizer="adamw")
-    assert home.workload.step_seconds(8, 4) > 1.1 * with_adamw.step_seconds(8, 4)
+    with_adamw = replace(home.spec, training=replace(home.spec.training, optimizer="adamw"))
+    assert home.workload.step_seconds > 1.02 * replace(home.workload, spec=with_adamw).step_seconds
+
+
+@pytest.mark.parametrize(("steps", "round_steps"), [(8, 2), (100, 8), (1001, 12)])
+def test_several_replicas_get_20_rounds_of_at_least_8_steps(steps: int, round_steps: int) -> None:
+    spec = plan_job(request_at_home(steps=steps, batch_size=32)).spec
+    assert (spec.training.steps, spec.rounds.steps) == (steps, round_steps)
 
 
 @pytest.mark.slow
-def test_local_steps_need_enough_rounds_and_a_clear_gain() -> None:
-    short = plan_job(request_at_home(steps=1001, batch_size=32, optimizer="adamw")).spec.training
-    assert short.local_steps == 2 * (1001 // (4 * 20))
-    assert short.steps == 1001
-    assert plan_job(request_at_home(link=GIGABIT, batch_size=4096, optimizer="adamw")).spec.training.local_steps == 1
+def test_a_tiny_job_keeps_its_20_rounds_although_a_round_has_time_to_spare() -> None:
+    assert quote(replicas=2, steps=400).spec.training.local_steps == 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [{}, {"replicas": 3}, {"stages": 2}, POOL | {"audit": "all"}])
+@pytest.mark.parametrize("steps", [1, 40, 4000])
+def test_the_listed_machines_accept_a_tiny_job_even_at_a_third_of_their_speed(shape: Any, steps: int) -> None:
+    quoted = quote(steps=steps, market=network(uplink=10**9, round_trip_ms=1, has_default_price=True), **shape)
+    require_accepted(quoted.request, quoted.plan, slowdown=3)
 
 
 @pytest.mark.slow
@@ -108,21 +118,6 @@ def test_a_short_trial_has_the_optimizer_of_the_long_run(home: JobPlan) -> None:
     training = plan_job(request_at_home(steps=8)).spec.training
     assert training.optimizer == home.spec.training.optimizer
     assert training.learning_rate == home.spec.training.learning_rate
-
-
-def test_muon_gets_local_steps_even_in_a_brief_job() -> None:
-    assert plan_job(request_at_home(steps=8, optimizer="muon")).spec.training.local_steps == 2
-
-
-def test_1_bit_gets_local_steps_even_in_a_brief_job_of_adamw() -> None:
-    training = plan_job(request_at_home(steps=8, optimizer="adamw", bits=1)).spec.training
-    assert (training.bits, training.local_steps) == (1, 2)
-
-
-@pytest.mark.parametrize("replicas", [1, 4])
-def test_1_bit_is_refused_without_local_steps(replicas: int) -> None:
-    with pytest.raises(UserError, match="bits is 1"):
-        plan_job(request_at_home(optimizer="adamw", bits=1, local_steps=1, replicas=replicas))
 
 
 def test_the_local_steps_are_twice_those_of_the_median_worker(home: JobPlan) -> None:
@@ -135,30 +130,13 @@ def test_a_slow_link_gets_4_bits_and_not_2(home: JobPlan) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [4, 16, 64])
-def test_unequal_cards_keep_most_of_their_speed_as_quoted(replicas: int) -> None:
-    plan = plan_job(make_scaling_request(replicas))
-    simulated = simulate(plan)
-    assert len(plan.workers) == replicas
-    assert ideal_seconds(plan) / simulated.seconds > 0.5
-    assert plan.seconds == pytest.approx(simulated.seconds, rel=0.05)
-    assert pay_waits.count_replays(plan.spec, replicas, 1) == pytest.approx(simulated.num_replays, rel=0.25)
-    assert pay_waits.settling_seconds(plan.spec) == pytest.approx(simulated.settling_seconds, rel=0.25)
-
-
-@pytest.mark.slow
-def test_a_card_at_a_quarter_of_the_fastest_pace_takes_the_job() -> None:
-    request = make_scaling_request(16)
+def test_cards_down_to_a_quarter_of_the_fastest_take_the_job_and_keep_most_of_their_speed(replicas: int) -> None:
+    request = make_scaling_request(replicas)
     plan = plan_job(request)
-    listings = [listing for listing in request.market.online if listing.role == "worker"]
-    slowest = min(listings, key=lambda listing: listing.machine.half_flops)
-    job = accepted_job(terms=plan_terms(plan, request.options, request.market))
-    policy = JobPolicy(machine=slowest.machine, hourly_price=slowest.hourly_price)
-
-    pay = require_worthwhile(
-        job, plan.spec, policy, account="", max_deposit=job.terms.deposit, grace_period=request.market.grace_period
-    )
-
-    assert pay >= slowest.hourly_price
+    steps_per_second = sum(1 / plan.workload.on_worker(plan.spec, item.machine).step_seconds for item in plan.workers)
+    assert len(plan.workers) == replicas
+    assert 0.7 < plan.spec.training.steps / steps_per_second / plan.seconds < 1
+    require_accepted(request, plan)
 
 
 @pytest.mark.slow
@@ -174,7 +152,7 @@ def test_a_slow_listing_sets_neither_the_pace_nor_the_price(home: JobPlan, slowd
 
 
 @pytest.mark.slow
-def test_workers_that_miss_a_synchronous_round_do_not_shorten_it() -> None:
+def test_workers_that_miss_a_round_are_not_counted() -> None:
     paces = [1.0, 0.9, 0.6, 0.3, 0.25]
     plan = plan_job(make_scaling_request(5, paces, name="0.1B", local_steps=1, batch_size=2048))
     assert len(plan.workers) == 3
@@ -208,20 +186,24 @@ def test_too_few_devices_get_a_note_and_delay_only_the_pay() -> None:
     assert (few.spec, few.seconds) == (enough.spec, enough.seconds)
 
 
-def test_no_round_waits_for_the_replay_of_a_pay_period(home: JobPlan) -> None:
-    spec = replace(home.spec, training=replace(home.spec.training, eval_sequences=0))
-    slow = replace(home.workload, min_audit_seconds=1000)
-    assert slow.working_seconds(spec) == home.workload.working_seconds(spec)
+def test_a_round_waits_for_replays_only_if_every_step_is_audited(home: JobPlan) -> None:
+    audited = replace(home.spec, verification=replace(home.spec.verification, audit="all"))
+    often = replace(home.spec, verification=replace(home.spec.verification, num_audits=1000))
+    assert replace(home, spec=often).seconds == home.seconds < replace(home, spec=audited).seconds / 2
 
 
-def test_a_verifier_is_paid_for_the_replay_of_each_pay_period(home: JobPlan) -> None:
+def test_a_verifier_is_paid_for_five_replays_of_each_slot_and_for_its_merges_and_evaluations(home: JobPlan) -> None:
     spec, workload = home.spec, home.workload
-    assert workload.count_audits(spec) >= simulate(home).num_replays * spec.training.local_steps
+    replays = 5 * 4 * spec.rounds.steps * workload.replay_seconds
+    merges = spec.training.steps / spec.rounds.steps * workload.merge_seconds(1)  # Only one replica may be staffed.
+    assert verifier_seconds(spec, workload) == pytest.approx(
+        replays + merges + 10 * workload.evaluation_seconds, rel=0.05
+    )
 
 
 @pytest.mark.slow
-def test_a_swarm_has_five_periods_for_a_slot_unless_a_swarms_number_is_given() -> None:
-    assert continue_from(quote(steps=40, num_audits=4), replicas=2).spec.verification.num_audits == 5
+def test_a_slot_has_five_periods_unless_their_number_was_given() -> None:
+    assert continue_from(quote(steps=40), replicas=2).spec.verification.num_audits == 5
     assert continue_from(quote(steps=40, replicas=2, num_audits=0)).spec.verification.num_audits == 0
 
 
@@ -252,15 +234,21 @@ def test_only_a_pool_needs_slashing_and_judges(market: dict[str, Any], options: 
 @pytest.mark.parametrize(
     ("market", "options", "sentence"),
     [
-        ({}, {"verifier_gb": 24, "local_steps": 1}, "GB of free main memory"),
+        ({}, {"verifier_gb": 2}, "GB of free main memory"),
         ({}, {"replicas": 128, "bits": 8}, "to download and merge a round at 20 Mbit/s"),
         ({}, {"round_seconds": 100}, "too slow for rounds .* --round-seconds"),
-        ({"grace_period": 200}, {}, "grace period .* fewer --bits"),
+        ({"grace_period": 200}, {}, "merge a round .* --grace-minutes"),
     ],
 )
 def test_a_swarm_that_no_machine_can_carry_is_refused(market: dict[str, Any], options: Any, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         plan_job(request_at_home(market, **{"local_steps": 100} | options))
+
+
+def test_a_worker_must_deliver_the_last_update_of_a_closed_job(home: JobPlan) -> None:
+    seconds = int(home.workload.update_seconds(1) + home.spec.rounds.record_seconds)
+    assert find_missed_round(home.spec, home.workload, grace_period=2 * seconds) is None
+    assert "--grace-minutes" in str(find_missed_round(home.spec, home.workload, grace_period=seconds))
 
 
 def test_a_swarm_whose_updates_fit_on_no_verifiers_disk_is_refused() -> None:
@@ -272,23 +260,26 @@ def test_a_swarm_whose_updates_fit_on_no_verifiers_disk_is_refused() -> None:
         plan_job(request_at_home({"online": online}, local_steps=100, replicas=128, bits=8))
 
 
-def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:
-    spec, machine = home.spec, home.workload.worker
-    spec = replace(spec, training=replace(spec.training, steps=100 * spec.training.steps))
-    rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps))
-    assert machines.is_fast_enough(spec, machine)
-    assert not machines.is_fast_enough(rare, machine)
+def test_the_quote_counts_on_no_worker_that_would_be_dropped(home: JobPlan) -> None:
+    def find_obstacle(**changes: int) -> str:
+        spec = replace(home.spec, training=replace(home.spec.training, steps=100 * home.spec.training.steps))
+        plan = replace(home, spec=replace(spec, rounds=replace(spec.rounds, **changes)))
+        return str(find_worker_obstacle(request_at_home(), plan, home.workers[0], stake=0))
+
+    assert find_obstacle() == "None"
+    assert "catch up" in find_obstacle(checkpoint_steps=10**7)
+    assert "--step-seconds" in find_obstacle(step_seconds=1)
 
 
-def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan) -> None:
-    spec, machine = home.spec, home.workload.worker
-    longer = replace(spec, rounds=replace(spec.rounds, record_seconds=spec.rounds.record_seconds + 100))
-    extra = machines.worker_seconds(longer, machine) - machines.worker_seconds(spec, machine)
+def test_a_worker_is_paid_for_its_wait_for_the_record(home: JobPlan) -> None:
+    spec, workload = home.spec, home.workload
+    longer = replace(workload, chain_seconds=workload.chain_seconds + 100)
+    extra = worker_seconds(spec, longer) - worker_seconds(spec, workload)
     assert extra == pytest.approx(100 / spec.rounds.steps, rel=0.05)
 
 
-@pytest.mark.parametrize(("replicas", "local_steps"), [(64, 2), (16, 1)])
-def test_a_verifier_is_paid_the_gas_of_an_eighth_with_local_steps_and_else_of_half(
+@pytest.mark.parametrize(("replicas", "local_steps"), [(64, 2), (64, 1)])
+def test_a_verifier_is_paid_the_gas_of_an_eighth_of_the_replicas(
     home: JobPlan, replicas: int, local_steps: int
 ) -> None:
     spec, gas_price = with_replicas(home.spec, replicas), 10**12
@@ -304,32 +295,17 @@ def test_the_storage_has_room_for_rounds_of_one_slow_worker(home: JobPlan) -> No
     assert storage.plan_storage(home.spec).worker.messages > num_rounds
 
 
-def test_a_verifier_is_paid_for_the_qualifying_step() -> None:
-    plan = plan_job(request_at_home(local_steps=1, batch_size=8, steps=1000))
-    spec, workload = plan.spec, plan.workload
-    unevaluated = replace(spec, training=replace(spec.training, eval_sequences=0))
-    assert workload.start_seconds(unevaluated) == workload.audit_seconds(8)
+def test_a_verifier_is_paid_for_the_qualifying_step(home: JobPlan) -> None:
+    workload = home.workload
+    assert start_seconds(home.spec, workload) == workload.evaluation_seconds + workload.replay_seconds
 
 
 def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> None:
     few, many = (with_replicas(home.spec, replicas) for replicas in (2, 16))
     machine = home.workload.verifier
-    assert machines.memory_plans(few, machine, "verifier") == machines.memory_plans(many, machine, "verifier")
+    assert memory_plans(few, machine, "verifier") == memory_plans(many, machine, "verifier")
     growth = list_local_plans(many, on_gpu=True)[0].host_bytes - list_local_plans(few, on_gpu=True)[0].host_bytes
-    assert growth == pytest.approx(14 * home.workload.num_trained * home.spec.training.bits / 8, rel=0.01)
-
-
-def test_a_synchronous_worker_with_a_gpu_needs_six_copies_of_the_weights_on_its_host(home: JobPlan) -> None:
-    spec = replace(home.spec, training=replace(home.spec.training, local_steps=1, optimizer="adamw"))
-    [plan] = machines.memory_plans(spec, home.workload.worker, "worker")
-    assert 6 <= plan.host_bytes / (4 * home.workload.num_trained) < 7  # The rest is the program and the data.
-
-
-@pytest.mark.slow
-def test_round_steps_are_for_a_single_replica() -> None:
-    with pytest.raises(ConfigError, match="--local-steps"):
-        Options(replicas=2, round_steps=4)
-    assert continue_from(quote(steps=40, round_steps=4), replicas=2).spec.parallelism.replicas == 2
+    assert growth == pytest.approx(14 * home.workload.stepping.num_trained * home.spec.training.bits / 8, rel=0.01)
 
 
 @pytest.mark.slow
@@ -352,14 +328,11 @@ def test_the_summary_blames_the_record_and_not_a_fast_link() -> None:
     assert "link" not in summary
 
 
-def test_one_replica_takes_local_steps_only_on_request() -> None:
-    assert isinstance(quote(steps=100).spec.round_kind, SoloKind)
-    quoted = quote(steps=100, local_steps=10)
-    assert isinstance(quoted.spec.round_kind, LocalStepsKind)
-    assert quoted.spec.rounds.steps == 10  # The worker has the time for all its steps.
+def test_one_replica_has_the_time_for_all_its_local_steps() -> None:
+    quoted = quote(steps=1000, local_steps=200)
+    assert quoted.spec.rounds.steps == 200
+    assert quoted.spec.rounds.seconds >= 1.25 * quoted.workload.update_seconds(200)
     assert "A worker waits about" in summary_text(quoted)
-    with pytest.raises(ConfigError, match="--round-steps is 5"):
-        Options(local_steps=10, round_steps=5)
 
 
 @pytest.mark.parametrize(
@@ -367,7 +340,7 @@ def test_one_replica_takes_local_steps_only_on_request() -> None:
     [
         ("adamw", 100, 8),
         ("adamw", 400, 20),
-        ("muon", 1, 2),
+        ("muon", 1, 1),
         ("muon", 100, 100),
         ("muon", 400, 128),
         ("muon", 4000, 200),
@@ -381,7 +354,7 @@ def test_one_replica_gets_20_rounds_unless_they_would_be_too_short(
     assert (spec.training.local_steps, spec.rounds.steps) == (local_steps, local_steps)
 
 
-def test_a_long_job_of_one_replica_gets_rounds_that_just_hide_their_transfers() -> None:
+def test_a_long_job_of_one_replica_gets_rounds_of_half_an_hour() -> None:
     spec = plan_job(request_at_home(replicas=1, steps=10**6, batch_size=32, optimizer="muon", link=GIGABIT)).spec
-    assert spec.rounds.seconds == pytest.approx(1800, rel=0.02)
+    assert spec.rounds.seconds == pytest.approx(1.25 * 1800, rel=0.02)
     assert spec.rounds.steps == spec.training.local_steps > 128

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import EarlierJob, Options, Quote
@@ -93,8 +92,6 @@ def test_the_named_verifier_accepts_the_terms_where_gas_and_storage_cost_money()
         spec,
         terms,
         hourly_price=dearer.hourly_price,
-        paid_seconds=machines.verifier_seconds(spec, dearer.machine),
-        start_seconds=machines.verifier_start_seconds(spec, dearer.machine),
         gas_price=market.gas_price,
     )
     assert terms.verifier == dearer.account

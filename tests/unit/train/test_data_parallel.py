@@ -42,7 +42,7 @@ CASES: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
     "sft": (chat_rows(60), {"method": "full", "schedule": "wsd", "steps": 15}),
     "lora": (chat_rows(60), {"warmup_steps": 1, "decay_steps": 1}),
     "local steps": (chat_rows(60), {"method": "full", "local_steps": 2, "optimizer": "muon"}),
-    "pipeline": (chat_rows(60), {"stages": 2, "bits": 32}),
+    "pipeline": (chat_rows(60), {"stages": 2, "local_steps": 2, "bits": 32}),
     "portable": (chat_rows(60), {"compute_class": "portable"}),
 }
 
@@ -76,12 +76,13 @@ def train(planned: LocalPlan, folder: str) -> RunRecord:
     return tune.train(planned, Path(folder), load_settings(), terminal=Terminal())
 
 
-def as_replicas(values: dict[str, Any], num_devices: int) -> dict[str, Any]:
-    """Return the options of the same run with replicas in turn."""
+def plan_in_turn(rows: Any, values: dict[str, Any], num_devices: int) -> LocalPlan:
+    """Plan the same run with replicas in turn. Unlike those of a user, they have rounds only if the devices do."""
     values = {"steps": 3} | values
     steps = {name: num_devices * values[name] for name in values.keys() & {"steps", "warmup_steps", "decay_steps"}}
     batch_size = values["batch_size"] // (1 if "local_steps" in values else num_devices)
-    return values | steps | {"device": "cpu", "replicas": num_devices, "batch_size": batch_size}
+    with mock.patch.object(local, "choose_local_steps", return_value=0):
+        return plan(rows, **values | steps | {"device": "cpu", "replicas": num_devices, "batch_size": batch_size})
 
 
 def before_step(monkeypatch: pytest.MonkeyPatch, step: int, action: Any) -> None:
@@ -115,13 +116,21 @@ def kill_peer(run: loop.LocalRun) -> None:
 def test_devices_have_the_bits_of_replicas_in_turn(case: str, num_devices: int) -> None:
     rows, values = CASES[case]
     values = values | {"batch_size": 4 * num_devices}
-    in_turn = train(plan(rows, **as_replicas(values, num_devices)), "in-turn")
+    in_turn = train(plan_in_turn(rows, values, num_devices), "in-turn")
     together = train(plan(rows, **values, device=",".join(["cpu"] * num_devices)), "together")
     assert together.checkpoint == in_turn.checkpoint
     assert together.first_and_last == in_turn.first_and_last
     assert together.steps == in_turn.steps // num_devices
     assert together.end.sequences == in_turn.end.sequences
     assert together.end.tokens == in_turn.end.tokens
+
+
+def test_two_devices_train_like_one_with_the_batch_of_both() -> None:
+    values = {"method": "full", "bits": 32, "max_grad_norm": 1e9, "eps": 1e-4, "warmup_steps": 0, "microbatch_size": 1}
+    together, alone = train(plan(**values), "together"), train(plan(**values, device="cpu"), "alone")
+    assert together.last_loss == pytest.approx(alone.last_loss, rel=1e-3)
+    assert together.validation[-1].loss == pytest.approx(alone.validation[-1].loss, rel=1e-5)
+    assert alone.validation[-1].loss < alone.validation[0].loss - 0.01
 
 
 def test_earlier_work_with_more_threads_changes_no_bit() -> None:
@@ -134,7 +143,7 @@ def test_earlier_work_with_more_threads_changes_no_bit() -> None:
     torch.nn.functional.scaled_dot_product_attention(heads, heads, heads).sum().backward()
     together = train(plan(rows, **values), "together")
     torch.set_num_threads(2)
-    assert together.checkpoint == train(plan(rows, **as_replicas(values, 2)), "in-turn").checkpoint
+    assert together.checkpoint == train(plan_in_turn(rows, values, 2), "in-turn").checkpoint
 
 
 def test_a_peer_gets_no_read_only_buffer() -> None:

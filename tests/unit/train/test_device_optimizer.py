@@ -14,11 +14,8 @@ from unittest import mock
 import pytest
 import torch
 
-from lab.bench.price_table import llama_config
 from sentinel_market.engine.compute import kernels
-from sentinel_market.engine.conformance.self_test import check_optimizer
 from sentinel_market.engine.layers import layer_runner
-from sentinel_market.engine.steps import checkpoint
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values import arrays
@@ -26,6 +23,7 @@ from sentinel_market.estimates.fitting import fit_workload
 from sentinel_market.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.train import device_trainer, loop, tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.optimizer import check_optimizer
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.planning import local
@@ -35,6 +33,7 @@ from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import DivergedError
 from sentinel_market.utils.settings import load_settings
+from testbed.job_requests import llama_config
 from testbed.machines import MACHINES
 from testbed.models import ALL_CONFIGS, write_model
 from testbed.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels, use_gpu
@@ -118,7 +117,7 @@ def _evaluate_on_a_full_card(stages: Any, weights: Any, *args: Any, **kwargs: An
 FAULTS: Final[dict[str, Callable[[], Any]]] = {
     "wrong bits": lambda: mock.patch.object(kernels, "divide", torch.div),
     "no room for the moments": lambda: fail_after_call(Checkpoint, "to", 1, torch.OutOfMemoryError),
-    "an error in step 2": lambda: fail_after_call(checkpoint, "adamw_step_", 2, RuntimeError),
+    "an error in step 2": lambda: fail_after_call(device_trainer, "apply_gradient", 2, RuntimeError),
     "no room to evaluate": lambda: mock.patch.object(loop, "evaluate", _evaluate_on_a_full_card),
 }
 
@@ -131,7 +130,7 @@ def test_the_self_test_passes_with_chunks_of_another_size() -> None:
 
 @on_gpu(WORST_CARD)
 def test_an_interrupted_run_resumes_to_the_files_of_the_host(base: Path, on_host: RunRecord, tmp_path: Path) -> None:
-    with fail_after_call(checkpoint, "adamw_step_", 2, KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+    with fail_after_call(device_trainer, "apply_gradient", 2, KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         train(plan(base, tmp_path), tmp_path / "stopped")
     assert read_record(tmp_path / "stopped").checkpoint == on_host.validation[1].checkpoint
     again = plan(base, tmp_path, out=tmp_path / "stopped")
@@ -175,10 +174,10 @@ def test_a_step_copies_no_weights_and_no_gradient(base: Path, tmp_path: Path) ->
 
 
 def test_the_default_batch_only_fills_a_microbatch() -> None:
-    spec = make_spec("llama", "bf16", method="full", seq_len=64, microbatch_size=12)
+    spec = make_spec("llama", "bf16", method="full", seq_len=64, microbatch_size=12, local_steps=0)
     workload = replace(fit_workload(spec, MACHINES["24gb"], None), device_optimizer=True)
     data = DataShape(sequences=10**6, examples=10**6, mean_length=64, validation_sequences=0)
-    assert choose_batch_size(workload, data, TrainOptions(), upload_seconds=0) == 12
+    assert choose_batch_size(workload, data, TrainOptions()) == 12
 
 
 @on_gpu(Gpu(has_values=False))
@@ -210,7 +209,7 @@ def test_a_full_card_gives_up_the_kept_layers_before_the_optimizer(tmp_path: Pat
     assert warning.call_count == 1
 
 
-@pytest.mark.parametrize(("device", "local_steps"), [("cpu", 1), ("mps", 1), ("cuda", 2)])
+@pytest.mark.parametrize(("device", "local_steps"), [("cpu", 0), ("mps", 0), ("cuda", 1)])
 def test_other_devices_and_local_steps_keep_the_hosts_optimizer(device: str, local_steps: int) -> None:
     plans = [MemoryPlan(0, 1, 1)]
     spec = make_spec("llama", "bf16", replicas=2, local_steps=local_steps)
@@ -218,11 +217,14 @@ def test_other_devices_and_local_steps_keep_the_hosts_optimizer(device: str, loc
 
 
 @on_gpu(WORST_CARD)
-def test_replicas_merge_on_the_gpu_with_the_bits_of_the_host(base: Path, tmp_path: Path) -> None:
+def test_gradients_merge_on_the_gpu_with_the_bits_of_the_host(base: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"replicas": 2, "steps": 4, "eval_steps": 4, "bits": 4}
-    with mock.patch.object(local, "with_device_optimizer", lambda _spec, plans, _device: plans):
-        expected = train(plan(base, tmp_path, **options), tmp_path / "host")
-    with expect_warnings(0), closing(loop.LocalRun(plan(base, tmp_path, **options), tmp_path / "run")) as run:
+    with mock.patch.object(local, "choose_local_steps", return_value=0):  # The replicas stand in for devices.
+        planned = plan(base, tmp_path, **options)
+        with mock.patch.object(local, "with_device_optimizer", lambda _spec, plans, _device: plans):
+            on_host = plan(base, tmp_path, **options)
+    expected = train(on_host, tmp_path / "host")
+    with expect_warnings(0), closing(loop.LocalRun(planned, tmp_path / "run")) as run:
         steps = run.train()
         next(steps)
         with trace_kernels() as launches, mock.patch.object(run, "_save"):
@@ -246,7 +248,7 @@ def test_all_weights_stay_within_the_planned_memory(
     planned = plan(base, tmp_path, rows, batch_size=batch_size, bits=bits, **options)
     assert planned.memory.device_optimizer
 
-    def make_state(stage: Any, seed: int, **_: int) -> Checkpoint:
+    def make_state(stage: Any, seed: int) -> Checkpoint:
         untouched = torch.empty(stage.size)  # Its pages take none of this machine's memory.
         return Checkpoint(weights=untouched, first_moment=untouched, second_moment=untouched, step=0)
 

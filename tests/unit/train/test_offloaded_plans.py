@@ -7,11 +7,12 @@ from dataclasses import replace
 import pytest
 
 from lab.bench.offloading import CARD_BYTES, make_spec, quoted_seconds, trace_step, trace_whole_step
-from lab.bench.swarm_price import make_swarm_request
 from sentinel_market.estimates import memory
-from sentinel_market.node.estimates.machines import job_workload, memory_plans
+from sentinel_market.node.memory import memory_plans
+from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import list_local_plans
+from testbed.job_requests import make_pretraining_request
 from testbed.machines import MACHINES
 
 pytestmark = pytest.mark.slow
@@ -34,8 +35,8 @@ def test_a_card_that_cannot_hold_a_model_streams_it(name: str, kind: str) -> Non
 
 def test_other_full_training_does_not_stream() -> None:
     spec = make_spec("1.1B")
-    synchronous = replace(spec, training=replace(spec.training, local_steps=1, optimizer="adamw"))
-    assert [plan.group for plan in memory_plans(synchronous, CARD, "worker")] == [memory.RESIDENT]
+    without_rounds = replace(spec, training=replace(spec.training, local_steps=0, optimizer="adamw"))
+    assert [plan.group for plan in list_local_plans(without_rounds, on_gpu=True)] == [memory.RESIDENT]
 
 
 @pytest.mark.soak
@@ -68,13 +69,15 @@ def test_a_streamed_4b_step_has_four_fifths_of_the_resident_speed() -> None:
 
 
 def test_the_default_batch_outlasts_the_copies() -> None:
-    request = make_swarm_request("4B", link={}, verifier_gb=128, replicas=2)
+    request = make_pretraining_request("4B", link={}, verifier_gb=128, replicas=2)
     card = CARD.model_copy(update={"half_flops": 2 * CARD.half_flops})  # Its usual step is shorter than the copies.
-    workload = job_workload(make_spec("4B", optimizer="adamw", vocab_size=1024), card, card)
+    workload = JobWorkload(
+        spec=make_spec("4B", optimizer="adamw", vocab_size=1024), worker=card, verifier=card
+    ).stepping
     assert workload.streaming is not None
 
     def step_seconds(streams: bool) -> float:
         planned = workload if streams else replace(workload, streaming=None)
-        return workload.compute_seconds(choose_batch_size(planned, request.shape, request.options, upload_seconds=0))
+        return workload.compute_seconds(choose_batch_size(planned, request.shape, request.options))
 
     assert step_seconds(streams=False) < workload.streaming.loading_seconds <= step_seconds(streams=True)

@@ -15,9 +15,9 @@ from typing import Any, Final
 import pytest
 import torch
 
-from lab.bench.price_table import CONFIGS
 from sentinel_market.engine.compute.device import free_device_memory
 from sentinel_market.estimates.hardware import Hardware
+from testbed.job_requests import CONFIGS
 from testbed.machines import MACHINES
 from testbed.simulated_cuda import Gpu, call_on_gpu
 from testbed.simulated_cuda.state import CONTEXT_BYTES

@@ -151,11 +151,12 @@ def test_a_job_without_its_network_is_not_trained_locally(arguments: dict[str, A
 
 @pytest.mark.parametrize("stages", [soak(1), 2])
 def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages: int) -> None:
-    whole = train(plan(stages=stages), "whole")
-    abandon(plan(stages=stages), steps=3)
+    shape = {"stages": stages, "local_steps": None if stages == 1 else 1}
+    whole = train(plan(**shape), "whole")
+    abandon(plan(**shape), steps=3)
     with pytest.MonkeyPatch.context() as patch:  # A busier machine could get other defaults.
         patch.setattr(hyperparameters, "choose_batch_size", lambda *_, **__: 5)
-        again = plan(stages=stages, microbatch_size=None)
+        again = plan(**shape, microbatch_size=None)
     assert again.warnings
     assert again.spec.training.microbatch_size == 1
     assert again.spec.training.batch_size == 2
@@ -164,7 +165,7 @@ def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages
         with pytest.raises(ConfigError, match="another process"):
             train(again, "base-tuned")
     assert without_card(train(again, "base-tuned")) == without_card(whole)
-    assert plan(stages=stages).folder == Path("base-tuned-2")
+    assert plan(**shape).folder == Path("base-tuned-2")
 
 
 def read_files(folder: str) -> dict[Path, bytes]:
@@ -304,7 +305,7 @@ def test_layers_that_do_not_fit_are_streamed_to_the_same_bits(monkeypatch: pytes
     assert streamed_stages
 
 
-def test_a_local_swarm_streams_its_trained_layers_to_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_replicas_stream_their_trained_layers_to_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     settings: dict[str, Any] = {"method": "full", "replicas": 2, "local_steps": 2, "steps": 8}
     resident = train(plan(**settings), "resident")
     build = Mock(wraps=placement.OffloadedStage)
@@ -358,8 +359,8 @@ def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.
     assert list_checkpoints("branch") == ["checkpoint-3", "checkpoint-6"]
 
 
-def test_a_swarm_saves_the_first_round_after_each_multiple() -> None:
-    train(plan(replicas=2, steps=7, batch_size=1, save_steps=3), "model")
+def test_replicas_save_the_first_round_after_each_multiple() -> None:
+    train(plan(replicas=2, local_steps=1, steps=7, batch_size=1, save_steps=3), "model")
     assert list_checkpoints("model") == ["checkpoint-4", "checkpoint-6"]
 
 
@@ -516,8 +517,8 @@ def test_a_stopped_result_is_replaced_and_the_users_files_stay(
     assert "has ended" in sentinel(*TUNE, *arguments, code=2).output
 
 
-@pytest.mark.parametrize(("local_steps", "shown"), [(1, [0, 2, 4, 5]), (2, list(range(11)))])
-def test_a_swarm_shows_its_steps_and_logs_its_rounds(
+@pytest.mark.parametrize(("local_steps", "shown"), [(1, list(range(6))), (2, list(range(11)))])
+def test_replicas_show_their_steps_and_log_their_rounds(
     local_steps: int, shown: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     progress: list[TrainProgress] = []
@@ -541,7 +542,7 @@ def test_a_swarm_shows_its_steps_and_logs_its_rounds(
 
 
 @pytest.mark.parametrize(("local_steps", "stages"), [soak(1, 1), (2, 1), (2, 2)])
-def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
+def test_stopped_replicas_resume_and_continue_to_the_same_bits(
     local_steps: int, stages: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {"replicas": 2, "stages": stages, "local_steps": local_steps, "steps": 4 * local_steps, "batch_size": 1}
@@ -564,17 +565,35 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
     assert train(continuation, "continued").end == whole.end
 
 
-def test_a_swarm_from_scratch_takes_muon_at_any_length() -> None:
+def test_replicas_from_scratch_take_muon_at_any_length() -> None:
     assert plan(replicas=2, local_steps=2).spec.training.optimizer == "adamw"
     Path("base/model.safetensors").unlink()
     scratch = {"replicas": 2, "lora_rank": None}
-    for other in ({"optimizer": "adamw"}, {"local_steps": 1}):
-        synchronous = plan(**scratch, **other).spec.training
-        assert (synchronous.optimizer, synchronous.local_steps) == ("adamw", 1)
+    with_adamw = plan(**scratch, optimizer="adamw").spec.training
     for steps, local_steps in ((6, 2), (1000, 25)):
         default = plan(**scratch, steps=steps).spec.training
         assert (default.optimizer, default.local_steps) == ("muon", local_steps)
-        assert default.learning_rate == 4 * synchronous.learning_rate
+        assert default.learning_rate == 4 * with_adamw.learning_rate
+
+
+def test_only_one_replica_in_one_stage_has_no_rounds() -> None:
+    assert not plan(steps=1000).spec.training.has_local_steps
+    assert plan(steps=1000, replicas=2).spec.training.local_steps == 25
+    assert plan(steps=1000, stages=2).spec.training.local_steps == 100
+    assert "rounds of up to 1 step," in " ".join(str(plan(local_steps=1)).split())
+
+
+def test_a_run_without_rounds_continues_in_rounds_and_such_a_run_keeps_them() -> None:
+    first = train(plan(), "first")
+    earlier = tune.read_checkpoint("first", load_settings(), best=False)
+    with pytest.raises(ConfigError, match="local_steps cannot become 3"):
+        tune.plan_continuation(earlier, {"steps": 4, "local_steps": 3})
+    second = train(tune.plan_continuation(earlier, {"steps": 4, "replicas": 2}), "second")
+    assert second.spec.training.local_steps == 2
+    assert second.validation[-1].loss < second.validation[0].loss == first.validation[-1].loss
+
+    earlier = tune.read_checkpoint("second", load_settings(), best=False)
+    assert tune.plan_continuation(earlier, {"steps": 4, "replicas": 1}).spec.training.local_steps == 2
 
 
 def test_one_replica_takes_adamw_at_any_length_and_on_any_devices() -> None:
@@ -585,7 +604,7 @@ def test_one_replica_takes_adamw_at_any_length_and_on_any_devices() -> None:
     assert choose(optimizer="muon", stages=2) == choose(optimizer="muon")
     Path("base/model.safetensors").unlink()
     for steps in (149, 150, 5000):
-        assert choose(steps=steps) == choose(steps=steps, device="cpu,cpu") == ("adamw", 1)
+        assert choose(steps=steps) == choose(steps=steps, device="cpu,cpu") == ("adamw", 0)
     assert choose(steps=400, local_steps=7) == ("adamw", 7)
     assert choose(steps=400, optimizer="muon") == ("muon", 50)
 
@@ -610,8 +629,8 @@ def test_one_replica_with_muon_learns_resumes_and_continues(capsys: pytest.Captu
 
 
 def test_muon_is_in_the_plan_the_card_and_a_continued_run(sentinel: CommandLine) -> None:
-    swarm = ("--replicas", "2", "--local-steps", "3", "--batch-size", "1", "--validation", "0")
-    assert "Muon" in sentinel(*TUNE, *swarm, "--optimizer", "muon", "--out", "model").output
+    replicas = ("--replicas", "2", "--local-steps", "3", "--batch-size", "1", "--validation", "0")
+    assert "Muon" in sentinel(*TUNE, *replicas, "--optimizer", "muon", "--out", "model").output
     assert "| optimizer | muon |" in Path("model/README.md").read_text()
     earlier = tune.read_checkpoint("model", load_settings(), best=False)
     assert tune.plan_continuation(earlier, {"steps": 6}).spec.training.optimizer == "muon"
@@ -670,7 +689,7 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
 
 
 @pytest.mark.parametrize("steps", [12, 40])
-def test_a_swarm_stops_as_damaged_after_three_left_out_rounds(steps: int) -> None:
+def test_a_run_stops_as_damaged_after_three_left_out_rounds(steps: int) -> None:
     with pytest.raises(DivergedError, match="step 12"):
         train(
             plan(method="full", replicas=2, local_steps=2, steps=steps, learning_rate=5.0, schedule="constant"), "model"
@@ -681,7 +700,7 @@ def test_a_swarm_stops_as_damaged_after_three_left_out_rounds(steps: int) -> Non
     assert find_changes(Path("model")) == []
 
 
-def test_a_resumed_swarm_remembers_its_first_rows_and_its_left_out_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_resumed_run_remembers_its_first_rows_and_its_left_out_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"replicas": 2, "local_steps": 2, "steps": 40}
     with monkeypatch.context() as patch:
         patch.setattr(device_trainer, "measure_gradient_rows", Mock(return_value=10**6))  # No merge has so many.

@@ -127,8 +127,6 @@ def test_only_a_lack_of_ram_under_wsl_names_its_setting(
     with pytest.raises(ConfigError) as training:
         require_free_memory([MemoryPlan(RESIDENT, host_bytes, gpu_bytes)], "cpu")
     with pytest.raises(ConfigError) as verifying:
-        require_room(
-            Resources(host_bytes=host_bytes, gpu_bytes=gpu_bytes), Resources(), backlog_seconds=0, seconds_left=1
-        )
+        require_room(Resources(host_bytes=host_bytes, gpu_bytes=gpu_bytes), Resources())
     for error in (training.value, verifying.value):
         assert (".wslconfig" in str(error)) == ("WSL" in release and host_bytes > 0)

@@ -8,23 +8,27 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.config.training import training_config
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, pad_address
-from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
+from sentinel_market.protocol.messages import (
+    EvidenceIndex,
+    Message,
+    QualifyingStepMessage,
+    Signed,
+    StepEvidence,
+    UpdateMessage,
+    sign_message,
+)
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification import evidence_folder
 from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
-from sentinel_market.verification.evidence import encode_evidence
+from sentinel_market.verification.evidence import encode_evidence, encode_replica_evidence
 from sentinel_market.verification.judge import Ruling, judge_evidence
-from testbed.models import make_job_spec
-from testbed.pipeline import Lie
-from tests.unit.support import HonestReplica
+from tests.unit.verification.support import Job, falsify
 
 JOB, OTHER_DIGEST = "1" * 64, "2" * 64
 ACCUSED = LeaseId(0, 1)
@@ -35,12 +39,12 @@ WORKER, REPORTER = (SigningKey(bytes([number]) * 32) for number in (1, 2))
 class Step:
     """A step in the evidence: the signed message, and the tensors that the reporter attaches to it."""
 
-    signed: Signed[UpdateMessage]
-    claim: StepClaim
+    signed: Signed[Message]
+    tensors: Blob
 
     @property
     def evidence(self) -> StepEvidence:
-        return StepEvidence(message=self.signed.envelope, tensors=digest_blob(encode_evidence(self.claim)))
+        return StepEvidence(message=self.signed.envelope, tensors=digest_blob(self.tensors))
 
 
 class Trial:
@@ -48,17 +52,23 @@ class Trial:
 
     def __init__(self, model: ModelSection, folder: Path) -> None:
         self._folder = folder
-        self._spec: JobSpec = make_job_spec(model, batch_size=4, microbatch_size=2)
-        self._replica = HonestReplica(model, steps=0)
-        self._replica.config = training_config(self._spec)
-        (self.true,), (self.false,) = self._replica.claims(), self._replica.claims(Lie(0, "gradient", torch.neg))
+        self._job = Job(model)
+        self._spec = self._job.spec
+        self.true = self._job.claim()
+        self.false = falsify(self.true)
 
-    def sign(self, claim: StepClaim, cursor: int, key: SigningKey = WORKER, **changes: Any) -> Step:
-        replica = self._replica
-        digests = digest_claim(replica.stages[0], claim, replica.config, class_id=self._spec.compute_class.id)
-        fields = {"job": JOB, "worker": ACCUSED, "run": JOB, "replica": 0, "previous": JOB, "blob": JOB}
-        message = UpdateMessage(**(fields | changes), cursor=cursor, claim=digests, loss=None, compute_ms=0)
-        return Step(sign_message(key, message), claim)
+    def qualify(self, claim: StepClaim, key: SigningKey = WORKER, **changes: Any) -> Step:
+        message = QualifyingStepMessage(**self._describe(claim) | changes)
+        return Step(sign_message(key, message), encode_evidence(claim))
+
+    def deliver(self, claim: StepClaim, key: SigningKey = WORKER, **changes: Any) -> Step:
+        fields = {"run": JOB, "replica": 0, "cursor": 0, "previous": JOB, "blob": JOB, "loss": None, "compute_ms": 0}
+        message = UpdateMessage(**fields | self._describe(claim) | changes)
+        return Step(sign_message(key, message), encode_replica_evidence([claim.weights], claim.batch, []))
+
+    def _describe(self, claim: StepClaim) -> dict[str, Any]:
+        digests = digest_claim(self._job.stages[0], claim, self._job.config, class_id=self._spec.compute_class.id)
+        return {"job": JOB, "worker": ACCUSED, "claim": digests}
 
     def judge(self, qualifying: Step, reported: Step, *, result: str | None = None) -> Ruling:
         """Write a report's folder and rule on it. Unless `result` is given, the reporter states the true one."""
@@ -77,12 +87,12 @@ class Trial:
             evidence_folder.CASE_FILE: case.to_bytes(),
             evidence_folder.JOB_FILE: self._spec.to_bytes(),
             evidence_folder.INDEX_FILE: index.to_bytes(),
-            evidence_folder.QUALIFYING_STEP_FILE: encode_evidence(qualifying.claim),
-            evidence_folder.FALSE_STEP_FILE: encode_evidence(reported.claim),
+            evidence_folder.QUALIFYING_STEP_FILE: qualifying.tensors,
+            evidence_folder.FALSE_STEP_FILE: reported.tensors,
         }
         for name, data in files.items():
             (self._folder / name).write_bytes(data)
-        return judge_evidence(self._folder, lambda _, indices: nullcontext([self._replica.stages[i] for i in indices]))
+        return judge_evidence(self._folder, lambda _: nullcontext(self._job.stages))
 
 
 @pytest.fixture(scope="module")
@@ -91,38 +101,39 @@ def trial(lora: ModelSection, tmp_path_factory: pytest.TempPathFactory) -> Trial
 
 
 def test_a_false_step_after_a_true_one_is_upheld(trial: Trial) -> None:
-    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1))
+    ruling = trial.judge(trial.qualify(trial.true), trial.deliver(trial.false))
     assert ruling.outcome == "upheld"
     assert ruling.replay_key is not None
     assert ruling.replay_key.address == derive_replay_key(digest_update(trial.true.update)).address
 
 
 def test_a_report_of_a_true_step_is_refused(trial: Trial) -> None:
-    assert trial.judge(trial.sign(trial.true, 0), trial.sign(trial.true, 1)).outcome == "refused"
+    assert trial.judge(trial.qualify(trial.true), trial.deliver(trial.true)).outcome == "refused"
 
 
 def test_a_replay_that_differs_from_the_reporters_decides_nothing(trial: Trial) -> None:
-    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1), result=OTHER_DIGEST)
+    ruling = trial.judge(trial.qualify(trial.true), trial.deliver(trial.false), result=OTHER_DIGEST)
     assert ruling.outcome == "undecided"
 
 
 def test_a_machine_that_has_never_matched_the_class_is_not_slashed(trial: Trial) -> None:
-    assert trial.judge(trial.sign(trial.false, 0), trial.sign(trial.false, 1)).outcome == "undecided"
+    assert trial.judge(trial.qualify(trial.false), trial.deliver(trial.false)).outcome == "undecided"
 
 
 @pytest.mark.parametrize("change", [{"key": REPORTER}, {"job": OTHER_DIGEST}, {"worker": LeaseId(0, 2)}])
 def test_both_steps_must_be_signed_by_the_accused_in_this_lease(trial: Trial, change: dict[str, Any]) -> None:
-    assert trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1, **change)).outcome == "refused"
-    assert trial.judge(trial.sign(trial.true, 0, **change), trial.sign(trial.false, 1)).outcome == "refused"
+    assert trial.judge(trial.qualify(trial.true), trial.deliver(trial.false, **change)).outcome == "refused"
+    assert trial.judge(trial.qualify(trial.true, **change), trial.deliver(trial.false)).outcome == "refused"
 
 
 def test_a_reporter_cannot_attach_other_tensors_to_a_signed_step(trial: Trial) -> None:
-    framed = replace(trial.sign(trial.true, 1), claim=trial.false)
-    assert trial.judge(trial.sign(trial.true, 0), framed).outcome == "refused"
-    falsely_qualified = replace(trial.sign(trial.false, 0), claim=trial.true)
-    assert trial.judge(falsely_qualified, trial.sign(trial.false, 1)).outcome == "refused"
+    other_weights = trial.deliver(replace(trial.true, weights=-trial.true.weights)).tensors
+    framed = replace(trial.deliver(trial.true), tensors=other_weights)
+    assert trial.judge(trial.qualify(trial.true), framed).outcome == "refused"
+    falsely_qualified = replace(trial.qualify(trial.false), tensors=encode_evidence(trial.true))
+    assert trial.judge(falsely_qualified, trial.deliver(trial.false)).outcome == "refused"
 
 
-@pytest.mark.parametrize("cursor", [1, 2])
-def test_the_qualifying_step_must_come_first(trial: Trial, cursor: int) -> None:
-    assert trial.judge(trial.sign(trial.true, cursor), trial.sign(trial.false, 1)).outcome == "refused"
+def test_an_update_is_no_qualifying_step(trial: Trial) -> None:
+    update = replace(trial.deliver(trial.true), tensors=encode_evidence(trial.true))
+    assert trial.judge(update, trial.deliver(trial.false)).outcome == "refused"

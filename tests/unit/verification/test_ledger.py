@@ -11,7 +11,6 @@ import pytest
 from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
 from sentinel_market.protocol.messages import ClaimDigests, Signed, UpdateMessage, sign_message
-from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.ledger import (
@@ -37,7 +36,7 @@ def sign_update(cursor: int, **changes: Any) -> Signed[UpdateMessage]:
     update = UpdateMessage(
         job=JOB,
         worker=WORKER,
-        run=make_run_id(JOB, "", [WORKER]),
+        run=JOB,
         replica=0,
         cursor=cursor,
         previous=JOB,
@@ -55,7 +54,7 @@ class Books:
 
     def __init__(self, **options: Any) -> None:
         self.spec = make_job(**options)
-        self.ledger = AuditLedger(JOB, self.spec)
+        self.ledger = AuditLedger(self.spec)
         self.steps = 0
         self.passes = 0
 
@@ -97,56 +96,38 @@ def test_a_changed_proof_is_malformed(change: dict[str, Any]) -> None:
         open_proof(proof.model_copy(update=change))
 
 
-@pytest.mark.parametrize(("options", "owed"), [({"num_audits": 0}, 1), ({"num_audits": 90}, 1), ({"audit": "all"}, 12)])
-def test_a_single_replica_calls_for_one_proof_in_a_record_unless_all_steps_are_audited(
-    options: dict[str, Any], owed: int
-) -> None:
-    books = Books(**options)
-    books.pay(12)
-    assert books.tally().owed == owed
-
-
-def test_a_proof_counts_once_and_only_for_its_own_record_and_run() -> None:
-    books = Books()
-    books.prove(9, 0, 1)
+def test_a_proof_counts_once_and_only_for_its_own_update() -> None:
+    books = Books(audit="all")
+    books.prove(0)
     books.pay(10)
     books.pay(10)
-    books.prove(9, 20)
-    books.prove(11, run="ee" * 32)
-    books.prove(12, worker=LeaseId(0, 2))
+    books.prove(0, 20)
+    books.prove(10, run="ee" * 32)
+    books.prove(10, worker=LeaseId(0, 2))
 
     assert books.tally().describe().endswith("has proven 1 of 2 owed audits, with 1 overdue.")
-    assert books.ledger.is_recorded(sign_update(19))
+    assert books.ledger.count_replayed_steps() == 10
+    assert books.ledger.is_recorded(sign_update(10))
     assert not books.ledger.is_recorded(sign_update(20))
 
 
-def test_a_record_that_repeats_its_cursors_cannot_reuse_a_proof() -> None:
-    books = Books()
-    books.prove(0)
-    books.ledger.add_record(books.pay(1))
+def test_with_all_an_update_without_a_gradient_is_exempt() -> None:
+    books = Books(audit="all")
+    books.pay(3, audit_key=None)
     assert books.tally().overdue == 1
-
-
-def test_steps_without_a_gradient_settle_no_audit_of_a_single_replica_while_another_has_one() -> None:
-    books = Books()
-    books.pay(3)
-    books.prove(0, 1, key=None, audit_key=None)
-    assert books.tally().overdue == 1
-    books.prove(2, key=None, audit_key=None)
+    books.prove(0, key=None, audit_key=None)
     assert books.tally().owed == 0
 
 
 def test_an_update_with_a_key_is_never_exempt() -> None:
-    books = Books()
+    books = Books(audit="all")
     books.pay(1)
     books.prove(0, key=None)
     assert books.tally().overdue == 1
 
 
 @pytest.mark.parametrize(("audit", "passes", "owed"), [("sample", 0, 0), ("sample", 2, 2), ("all", 1, 4)])
-def test_a_swarm_calls_for_a_proof_for_each_pass_unless_all_steps_are_audited(
-    audit: str, passes: int, owed: int
-) -> None:
+def test_a_job_calls_for_a_proof_for_each_pass_unless_all_steps_are_audited(audit: str, passes: int, owed: int) -> None:
     books = Books(replicas=2, audit=audit)
     for _ in range(4):
         books.pay(1)
@@ -179,7 +160,7 @@ def test_an_update_without_a_gradient_excuses_one_pass() -> None:
 
 
 def test_a_proof_is_pending_until_its_record_is_due() -> None:
-    books = Books()
+    books = Books(audit="all")
     books.pay(1)
     assert books.tally(due_records=0).pending == 1
     assert books.tally(due_records=0).overdue == 0

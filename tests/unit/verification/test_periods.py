@@ -1,4 +1,4 @@
-"""The rules of a swarm's pay periods: the draw, when a period is due, who is turned away, and whose turn it is."""
+"""The rules of pay periods: the draw, when a period is due, who is turned away, and whose turn it is."""
 
 from __future__ import annotations
 

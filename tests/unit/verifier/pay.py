@@ -1,4 +1,4 @@
-"""Swarms whose pay periods are due at known records, and ways to look at their pay."""
+"""Jobs whose pay periods are due at known records, and ways to look at their pay."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ LOCAL = {"replicas": 2, "local_steps": 2, "steps": 1000}
 """No period is due for its length."""
 EACH_ROUND = LOCAL | {"steps": 40, "num_audits": 10}
 TWO_ROUNDS = LOCAL | {"steps": 80, "num_audits": 10}
-PIPELINES = {"replicas": 2, "stages": 2, "steps": 40, "num_audits": 10}
+PIPELINES = {"replicas": 2, "stages": 2, "local_steps": 1, "steps": 40, "num_audits": 10}
 """A period is due after two rounds. `FIRST` and `SECOND` share a pipeline."""
-KINDS = pytest.mark.parametrize("kind", [TWO_ROUNDS, PIPELINES], ids=["local steps", "pipelines"])
-"""Runs a test for both kinds of swarm."""
+SHAPES = pytest.mark.parametrize("shape", [TWO_ROUNDS, PIPELINES], ids=["one stage", "pipelines"])
+"""Runs a test with one stage and with two."""
 
 
 def read_pay(job: ScriptedJob, lease: LeaseId = FIRST) -> StepTotals:
@@ -39,6 +39,19 @@ def skip_time(job: ScriptedJob, seconds: int) -> None:
     job.clock.advance(seconds)
     job.verifier.presence.renew()
     job.settle()
+
+
+def train_rounds(job: ScriptedJob, count: int) -> None:
+    for _ in range(count):
+        job.train_round()
+
+
+def refill_slot(job: ScriptedJob, slot: int = 0, worker: Participant | None = None) -> LeaseId:
+    """Claim a free slot, and wait for the record without work that puts the new lease on the roster."""
+    lease = job.claim(slot, worker)
+    job.settle()
+    skip_time(job, job.spec.rounds.seconds)
+    return lease
 
 
 def hold_replays(job: ScriptedJob) -> None:
@@ -68,7 +81,7 @@ def replace_workers(job: ScriptedJob, slots: Collection[int], successor: Partici
 def delete_workers_blobs(job: ScriptedJob) -> None:
     """Do what the coordinator does after each record."""
     for signed in job.storage.feed:
-        if signed.message.kind in ("update", "tensor"):
+        if signed.message.kind == "update":
             job.storage.blobs.pop(signed.message.blob, None)
 
 

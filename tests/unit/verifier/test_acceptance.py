@@ -11,6 +11,7 @@ import pytest
 
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.job import AuditMode, RoundsSection, VerificationSection
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.utils.errors import ConfigError
 from testbed.machines import MACHINES
@@ -33,36 +34,43 @@ def test_capacity_is_no_count_of_jobs_and_small_jobs_do_not_overtake_a_large_one
     assert choose_jobs([candidate(1, 15), candidate(2, 10, is_training=True)], capacity) == ["2"]
 
 
-def test_a_job_is_refused_if_it_never_fits_or_the_queue_outlasts_it() -> None:
+def test_a_job_is_refused_if_it_never_fits() -> None:
     small, large = Resources(gpu_bytes=1), Resources(gpu_bytes=2)
-    require_room(small, small, backlog_seconds=10, seconds_left=10)
+    require_room(small, small)
     with pytest.raises(ConfigError, match="GPU memory"):
-        require_room(large, small, backlog_seconds=0, seconds_left=10)
-    with pytest.raises(ConfigError, match="deadline"):
-        require_room(small, small, backlog_seconds=11, seconds_left=10)
+        require_room(large, small)
 
 
+@pytest.mark.parametrize(("audit", "num_replays"), [("sample", 20), ("all", 100)])
 @pytest.mark.parametrize("short", [None, "verifier_price", "start_fee", "timeout_seconds"])
-def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short: str | None) -> None:
+def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(
+    short: str | None, audit: AuditMode, num_replays: int
+) -> None:
     spec, costs = make_spec(stages=2), {"gas_price": 10**9, "hourly_price": 10**9}
-    price = fees.min_verifier_price(spec, **costs, busy_seconds=10)
+    timeout = STALL_TIMEOUT_SECONDS + (short == "timeout_seconds")
     spec = replace(
-        spec, rounds=replace(spec.rounds, timeout_seconds=STALL_TIMEOUT_SECONDS + (short == "timeout_seconds"))
+        spec,
+        training=replace(spec.training, steps=1000, local_steps=10),
+        rounds=RoundsSection(steps=10, audit_seconds=100, timeout_seconds=timeout),
+        verification=VerificationSection(audit=audit, num_audits=20),
     )
+    price = fees.min_verifier_price(spec, **costs, busy_seconds=num_replays * 2 * 100 / 1000)
     least = {
         "verifier_price": fees.divide_up(4 * price, 5),
-        "start_fee": fees.divide_up(4 * fees.min_start_fee(spec, **costs, start_seconds=5), 5),
+        "start_fee": fees.divide_up(4 * fees.min_start_fee(spec, **costs, start_seconds=0), 5),
     }
     terms = replace(accepted_job(stages=2).terms, **{name: least[name] - (name == short) for name in least})
     subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)
 
     with pytest.raises(ConfigError, match=subject) if short else nullcontext():
-        require_fair_terms(spec, terms, **costs, paid_seconds=10, start_seconds=5)
+        require_fair_terms(spec, terms, **costs)
 
 
-@pytest.mark.parametrize(("is_pool", "replicas", "is_refused"), [(True, 2, True), (False, 2, False), (True, 1, False)])
-def test_only_the_swarm_of_a_pool_is_refused_without_slashing(
-    monkeypatch: pytest.MonkeyPatch, is_pool: bool, replicas: int, is_refused: bool
+@pytest.mark.parametrize(
+    ("is_pool", "audit", "is_refused"), [(True, "sample", True), (False, "sample", False), (True, "all", False)]
+)
+def test_only_a_pools_job_that_can_record_false_steps_is_refused_without_slashing(
+    monkeypatch: pytest.MonkeyPatch, is_pool: bool, audit: AuditMode, is_refused: bool
 ) -> None:
     for name in ("ChildProcess", "_download_inputs", "_find_model_marker", "_inspect"):
         monkeypatch.setattr(acceptance, name, Mock())
@@ -71,7 +79,10 @@ def test_only_the_swarm_of_a_pool_is_refused_without_slashing(
     participant.chain.network.slashes_in.return_value = False
     participant.chain.pools.find_pool_number.return_value = 1 if is_pool else None
     participant.coordinator.get_listings.return_value = []
-    job, spec = Mock(is_accepted=False, submitter=""), make_spec(replicas=replicas)
+    job, spec = (
+        Mock(is_accepted=False, submitter=""),
+        replace(make_spec(), verification=VerificationSection(audit=audit)),
+    )
     policy = JobPolicy(machine=MACHINES["cpu"].model_copy(update={"classes": (spec.compute_class,)}))
 
     with pytest.raises(ConfigError, match="needs slashing") if is_refused else nullcontext():

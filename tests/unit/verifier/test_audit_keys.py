@@ -13,6 +13,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.signing import SigningKey
 from testbed.scripted_job import FIRST, ROUNDS, StartJob, scale
+from tests.unit.verifier.pay import refill_slot
 
 SECOND = LeaseId(1, 1)
 NUDGE = ("gradient", scale(1.01))
@@ -39,11 +40,9 @@ def test_a_gradient_without_a_key_is_malformed(start_job: StartJob) -> None:
     assert job.reported == []
 
 
-@pytest.mark.parametrize("audit", ["all", "sample"], ids=["at once", "in the last audit"])
-def test_a_wrong_key_voids_the_round_and_is_not_reported(start_job: StartJob, audit: str) -> None:
-    job = start_job(audit=audit)
-    job.train()
-    job.train(ROUNDS.steps - 1, change=state_key(WRONG))
+def test_a_wrong_key_voids_the_round_and_is_not_reported(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train(change=state_key(WRONG))
 
     assert job.dropped == {FIRST}
     assert job.paid_steps() == 0
@@ -66,12 +65,8 @@ def test_a_wrong_key_does_not_shield_another_stage(start_job: StartJob) -> None:
     assert job.reported == [SECOND]
 
 
-def test_the_first_of_two_wrong_keys_is_blamed_whichever_is_drawn(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = start_job(stages=2)
-    job.train()
-    monkeypatch.setattr("verifier.steps.checker.StepChecker.is_drawn", lambda _, message: message.worker == SECOND)
+def test_the_first_of_two_wrong_keys_is_blamed(start_job: StartJob) -> None:
+    job = start_job(stages=2, audit="all")
     job.train(change=state_key(WRONG, workers=(FIRST, SECOND)))
 
     assert job.dropped == {FIRST}
@@ -92,10 +87,9 @@ def test_a_wrong_key_in_a_pay_period_freezes_the_pay_and_is_not_reported(start_j
 def test_nobody_is_blamed_if_the_secret_varies_at_the_verifier(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sentinel_market.engine.steps.step.digest_block_sums", lambda _: secrets.token_bytes(32))
-    job = start_job()
+    monkeypatch.setattr("sentinel_market.engine.steps.round.digest_block_sums", lambda _: secrets.token_bytes(32))
+    job = start_job(audit="all")
     job.train()
-    job.wait_for_record()
 
     assert job.findings == []
     assert "two replays" in job.failure
@@ -104,11 +98,9 @@ def test_nobody_is_blamed_if_the_secret_varies_at_the_verifier(
 @pytest.mark.slow
 def test_a_successor_repeats_a_step_with_a_key_of_its_own(start_job: StartJob) -> None:
     job = start_job(audit="all")
+    job.train(change=lambda message: message.model_copy(update={"loss": 1}))
+    successor = refill_slot(job)
     job.train()
-    job.train(lies={0: NUDGE})
-    successor = job.claim()
-    job.settle()
-    job.train(ROUNDS.steps)
 
     voided, repeated = (update for update in job.messages(UpdateMessage) if update.cursor == 0)
     assert repeated.claim == voided.claim
@@ -125,7 +117,7 @@ def test_no_message_blob_evidence_or_log_holds_a_secret(
         seen.append(digest_block_sums(gradient))
         return seen[-1]
 
-    monkeypatch.setattr("sentinel_market.engine.steps.step.digest_block_sums", record_secret)
+    monkeypatch.setattr("sentinel_market.engine.steps.round.digest_block_sums", record_secret)
     caplog.set_level("DEBUG")
     job = start_job(audit="all")
     job.train()

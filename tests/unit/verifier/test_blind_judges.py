@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import logging
 import re
-from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from sentinel_market.cli.case import format_cases
-from sentinel_market.engine.config.training import training_config
 from sentinel_market.protocol.market import pad_address
-from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
+from sentinel_market.protocol.messages import (
+    LocalStepMessage,
+    RulingMessage,
+    UpdateMessage,
+)
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification import judge
 from sentinel_market.verification.cases import Case, collect_cases, derive_replay_key
-from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.evidence import decode_evidence
-from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
+from testbed.scripted_job import SMALL_LIE, ScriptedJob, StartJob, scale
+from tests.unit.verifier.pay import refill_slot
 from tests.unit.verifier.test_judging import (
     SEND_SECONDS,
     TURN_SECONDS,
@@ -37,14 +39,6 @@ FALSE_ACTIVATION = {0: ("activation", scale(1.01))}
 def read_case(job: ScriptedJob) -> Case:
     (case,) = collect_cases(job.storage.feed, job.chain.slashes, job.chain.domain)
     return case
-
-
-def read_false_step(job: ScriptedJob) -> StepClaim:
-    """Return the reported step of stage 0 from the evidence."""
-    index = EvidenceIndex.from_bytes(job.storage.blobs[read_case(job).report.evidence])
-    return decode_evidence(
-        job.storage.blobs[index.false_step.tensors], job.build_stages()[0], training_config(job.spec)
-    )
 
 
 def show_to_owner(job: ScriptedJob) -> str:
@@ -79,13 +73,6 @@ def test_a_false_tensor_is_slashed(start_job: StartJob, stages: int, lies: Any) 
     assert_only_a_replay_slashes(job)
 
 
-@pytest.mark.slow
-def test_false_local_steps_are_slashed(start_job: StartJob) -> None:
-    job = start_job(audit="all", replicas=2, local_steps=2, rounds=replace(ROUNDS, seconds=5))
-    job.train_round(lies={FIRST: SMALL_LIE[0]})
-    assert_only_a_replay_slashes(job)
-
-
 @pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, FALSE_ACTIVATION)], ids=["gradient", "activation"])
 def test_nothing_public_holds_the_secret_after_a_successor_has_signed_the_true_step(
     start_job: StartJob, caplog: pytest.LogCaptureFixture, stages: int, lies: Any
@@ -94,14 +81,14 @@ def test_nothing_public_holds_the_secret_after_a_successor_has_signed_the_true_s
     job = start_job(audit="all", stages=stages)
     job.train()
     job.train(lies=lies)
-    successor = job.claim()
-    job.settle()
-    job.train(2)
-    Bench(job).advance()
-    steps = job.messages(UpdateMessage | TensorMessage)
+    successor = refill_slot(job)
+    job.train()
+    with patch.object(judge, "derive_replay_key", wraps=derive_replay_key) as derive:
+        Bench(job).advance()
+    steps = job.messages(UpdateMessage | LocalStepMessage)
     assert any(step.worker == successor and step.cursor == job.findings[0].cursor for step in steps)
 
-    secret = audit_claim(job.build_stages()[0], read_false_step(job), training_config(job.spec)).result
+    (secret,) = derive.call_args.args
     assert pad_address(derive_replay_key(secret).address) == read_case(job).report.violation
     texts = [
         caplog.text,
@@ -109,7 +96,9 @@ def test_nothing_public_holds_the_secret_after_a_successor_has_signed_the_true_s
         *job.storage.blobs,
         *(signed.envelope.text for signed in job.storage.feed),
     ]
-    texts += [digest_blob((step.claim.losses + step.claim.sent + step.claim.gradient).encode()) for step in steps]
+    texts += [
+        digest_blob((update.claim.losses + update.claim.gradient).encode()) for update in job.messages(UpdateMessage)
+    ]
     public = b"".join([*map(str.encode, texts), *job.storage.blobs.values()])
     assert public.count(secret.encode()) == 0
     assert public.count(bytes.fromhex(secret)) == 0

@@ -1,4 +1,4 @@
-"""Crowds of new accounts in a pool's swarm, with replays that take their time."""
+"""Crowds of new accounts in a pool's job, with replays that take their time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A swarm refuses weights that make true steps cheap, and stops when true steps no longer train it."""
+"""A job refuses weights that make true steps cheap, and stops when true steps no longer train it."""
 
 from __future__ import annotations
 
@@ -23,14 +23,13 @@ from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.messages import RoundMessage
-from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, StepTotals
+from sentinel_market.protocol.settlement import StepTotals
 from testbed.corpus import small_llama
 from testbed.scripted_job import ROUNDS, ScriptedJob, scale
-from tests.support.variants import soak
-from tests.unit.verifier.pay import hold_replays, skip_time
+from tests.unit.verifier.pay import hold_replays
 from verifier.audits.auditor import Auditor
 from verifier.checkpoints.manager import CheckpointManager
-from verifier.checkpoints.weights import WeightsCheck
+from verifier.checkpoints.weights import count_start_rows
 
 DISTANCE = 127 / 4096
 """An update of 8 bits can move a weight by exactly this much."""
@@ -41,8 +40,8 @@ def make_model(num_layers: int) -> ModelSection:
     return small_llama(dim=32, num_layers=num_layers, num_heads=4, num_kv_heads=4, ffn_dim=64, seq_len=16)
 
 
-def start_swarm(directory: Path, *, stages: int = 1, **settings: Any) -> ScriptedJob:
-    """Start a swarm that trains all weights of a Llama, with one layer in each stage."""
+def start_pretraining(directory: Path, *, stages: int = 1, **settings: Any) -> ScriptedJob:
+    """Start a job that trains all weights of a Llama, with one layer in each stage."""
     defaults = {"replicas": 2, "steps": 1000, "schedule": "constant", "warmup_steps": 0, "weight_decay": 0.0, "bits": 8}
     rounds = replace(ROUNDS, seconds=2)
     return ScriptedJob(make_model(stages), directory, stages=stages, rounds=rounds, **(defaults | settings)).start()
@@ -55,9 +54,6 @@ class LastMove:
     start: Checkpoint
     signs: Tensor
     goal: Tensor
-
-    def falsify(self, _gradient: Tensor) -> Tensor:
-        return self.signs
 
 
 def plan_last_move(kind: str, stage: int = 0, num_stages: int = 1) -> LastMove:
@@ -83,12 +79,12 @@ def list_left_out(job: ScriptedJob) -> list[Sequence[int]]:
     return [message.left_out for message in job.messages(RoundMessage) if message.record.work]
 
 
-# With local steps, the merge refuses cheap weights.
+# The merge refuses cheap weights.
 
 
 @pytest.mark.slow
 def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(tmp_path: Path) -> None:
-    job = start_swarm(tmp_path, local_steps=2, learning_rate=1.0)
+    job = start_pretraining(tmp_path, local_steps=2, learning_rate=1.0)
     [model] = job.build_stages()
     hold_replays(job)  # A real cheat would come back with new accounts.
     for _ in range(12):
@@ -107,7 +103,7 @@ def test_a_cheat_with_all_slots_cannot_steer_the_head_and_the_last_norm_to_zero(
 @pytest.mark.slow
 def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path) -> None:
     move = plan_last_move("tiny MLP")  # The noise of the outer step is too small to undo this.
-    job = start_swarm(tmp_path, steps=4, local_steps=2, learning_rate=0.1, start_states=[move.start])
+    job = start_pretraining(tmp_path, steps=4, local_steps=2, learning_rate=0.1, start_states=[move.start])
     for replica in range(2):
         job.forge(replica, move.start.weights, DISTANCE * move.signs, steps=2)
     job.settle()
@@ -116,95 +112,35 @@ def test_the_merge_leaves_out_the_move_to_cheap_weights(tmp_path: Path) -> None:
     assert any(list_left_out(job))
 
 
-# A synchronous swarm tests the weights of its replays.
+@pytest.mark.parametrize("lost", ["the disk", "the first weights"])
+def test_a_restarted_verifier_still_compares_with_the_first_weights(tmp_path: Path, lost: str) -> None:
+    start = Checkpoint.from_weights(plan_last_move("few neurons").goal)
+    job = start_pretraining(tmp_path, learning_rate=0.01, start_states=[start])
 
+    def count() -> int:
+        context = job.verifier.context
+        return count_start_rows(context, CheckpointManager(context.session, context.stages))
 
-@pytest.fixture
-def keeps_newest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rigs the draw in favour of the cheats, whose newest updates are true."""
-    monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
-
-
-def steer_synchronous_swarm(directory: Path, kind: str, *, stages: int = 1, **settings: Any) -> ScriptedJob:
-    """Record a round of false steps that reach cheap weights, and a round of true ones, all without a replay."""
-    moves = [plan_last_move(kind, stage, stages) for stage in range(stages)]
-    # With these settings, AdamW moves each weight by `DISTANCE` against the sign of its gradient.
-    sign_steps = {"steps": 20, "learning_rate": DISTANCE, "beta1": 0.0, "beta2": 0.0, "max_grad_norm": 1000.0}
-    states = [move.start for move in moves]
-    job = start_swarm(directory, stages=stages, start_states=states, **(sign_steps | settings))
-    hold_replays(job)
-    lies = {worker: ("gradient", moves[worker.slot % stages].falsify) for worker in job.workers}
-    job.train_round(lies=lies)
+    start_rows = count()
     job.train_round()
-    assert job.records[-1].total_steps == 4
-    return job
-
-
-@pytest.mark.parametrize(
-    ("kind", "stages"),
-    [("dead head", 1), ("tiny MLP", 2), ("few neurons", 1), ("equal neurons", 1), soak("dead head", 2)],
-)
-@pytest.mark.slow
-@pytest.mark.usefixtures("keeps_newest")
-def test_true_steps_from_cheap_weights_end_a_synchronous_swarm_with_frozen_pay(
-    tmp_path: Path, kind: str, stages: int
-) -> None:
-    job = steer_synchronous_swarm(tmp_path, kind, stages=stages)
-    skip_time(job, MAX_PERIOD_SECONDS)
-    finish_replays(job)
-
-    assert has_ended_as_damaged(job)
-    assert job.snapshot.job.payroll.steps == StepTotals(frozen=4 * stages)
-    assert job.findings == []
-
-
-@pytest.mark.usefixtures("keeps_newest")
-def test_damage_is_found_after_the_end_a_deletion_of_the_first_weights_and_a_restart(tmp_path: Path) -> None:
-    job = steer_synchronous_swarm(tmp_path, "dead head", steps=4)
-    manifest = job.storage.blobs.pop(job.spec.start.checkpoint)
-    for digest in CheckpointManifest.from_bytes(manifest).stages:
-        del job.storage.blobs[digest]
-    job.restart_verifier()
-    finish_replays(job)
-
-    assert job.snapshot.job.payroll.damaged
-    assert job.snapshot.job.payroll.steps == StepTotals(frozen=4)
-
-
-def make_check(job: ScriptedJob) -> WeightsCheck:
-    context = job.verifier.context
-    return WeightsCheck(context, CheckpointManager(context.session, context.stages))
-
-
-@pytest.mark.slow
-def test_a_verifier_that_has_lost_its_disk_compares_with_the_first_weights(tmp_path: Path) -> None:
-    job = steer_synchronous_swarm(tmp_path, "few neurons")
-    start_rows = make_check(job).count_start_rows()
-    job.party = replace(job.party, directory=tmp_path / "empty")
+    if lost == "the disk":
+        job.party = replace(job.party, directory=tmp_path / "empty")
+    else:
+        for digest in CheckpointManifest.from_bytes(job.storage.blobs.pop(job.spec.start.checkpoint)).stages:
+            del job.storage.blobs[digest]
     job.restart_verifier()
 
-    assert make_check(job).count_start_rows() == start_rows
-    assert make_check(job).is_damaged([job.rebuild()[0].weights])
+    assert count() == start_rows
 
 
 def test_an_honest_pipeline_is_paid_although_its_first_weights_have_dead_neurons(tmp_path: Path) -> None:
     states = [Checkpoint.from_weights(plan_last_move("few neurons", stage, 2).goal) for stage in range(2)]
-    job = start_swarm(tmp_path, stages=2, steps=4, start_states=states)
+    job = start_pretraining(tmp_path, stages=2, steps=4, local_steps=1, start_states=states)
     job.train_round()
     job.train_round()
     finish_replays(job)
 
     assert job.snapshot.job.payroll.steps == StepTotals(released=8)
-
-
-@pytest.mark.parametrize("settings", [{"replicas": 1}, {"local_steps": 2}])
-@pytest.mark.slow
-def test_other_jobs_spend_nothing_on_the_weights_of_a_replay(tmp_path: Path, settings: dict[str, Any]) -> None:
-    job = start_swarm(tmp_path, **settings)
-    num_runs = job.verifier.num_runs
-
-    assert not make_check(job).is_damaged([plan_last_move("dead head").goal])
-    assert job.verifier.num_runs == num_runs
 
 
 # Three rounds in a row whose true steps are left out end a job.
@@ -213,7 +149,7 @@ def test_other_jobs_spend_nothing_on_the_weights_of_a_replay(tmp_path: Path, set
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.slow
 def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(tmp_path: Path, restarts: bool) -> None:
-    job = start_swarm(tmp_path, **TOO_HIGH_RATE)
+    job = start_pretraining(tmp_path, **TOO_HIGH_RATE)
     for _ in range(3):
         assert not job.records[-1].last
         hold_replays(job)
@@ -231,7 +167,7 @@ def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(tmp_pa
 def test_damage_that_is_found_after_the_last_record_reaches_the_chain_before_the_last_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    job = start_swarm(tmp_path, steps=12, **TOO_HIGH_RATE)
+    job = start_pretraining(tmp_path, steps=12, **TOO_HIGH_RATE)
     job.train_round()
     job.train_round()
     with monkeypatch.context() as patch:  # All periods pass, while the suspects cannot be replayed.
@@ -252,7 +188,7 @@ def test_damage_that_is_found_after_the_last_record_reaches_the_chain_before_the
 
 @pytest.mark.parametrize("false_rounds", [(0, 1, 2), (1,)], ids=["always", "once"])
 def test_false_updates_that_are_left_out_end_no_job(tmp_path: Path, false_rounds: Sequence[int]) -> None:
-    job = start_swarm(tmp_path, **TOO_HIGH_RATE)
+    job = start_pretraining(tmp_path, **TOO_HIGH_RATE)
     lies = dict.fromkeys(job.workers, ("gradient", scale(-1)))
     hold_replays(job)
     for index in range(3):

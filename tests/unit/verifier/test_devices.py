@@ -1,4 +1,4 @@
-"""A verifier with several devices replays a swarm's updates on all of them at once."""
+"""A verifier with several devices replays updates on all of them at once."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_each_device_takes_another_period(start_job: StartJob) -> None:
     assert read_pay(job, THIRD) == StepTotals(held=2)
 
 
-def test_a_swarm_takes_as_many_devices_as_the_hosts_memory_holds_and_no_replay_gets_faster(lora: ModelSection) -> None:
+def test_a_job_takes_as_many_devices_as_the_hosts_memory_holds(lora: ModelSection) -> None:
     def inspect(count: int, **figures: int) -> Inspection:
         spec = make_job_spec(lora, replicas=2, local_steps=2)
         machine = MACHINES["24gb"].model_copy(update={"classes": (), "host_bytes": 10**12} | figures)
@@ -48,7 +48,6 @@ def test_a_swarm_takes_as_many_devices_as_the_hosts_memory_holds_and_no_replay_g
 
     assert (one.spare_devices, three.spare_devices) == ((), ("cuda:1", "cuda:2"))
     assert three.demand == replace(one.demand, host_bytes=3 * one.demand.host_bytes)
-    assert three.audit_seconds == one.audit_seconds
     assert inspect(3, host_bytes=2 * one.demand.host_bytes).spare_devices == ("cuda:1",)
 
 

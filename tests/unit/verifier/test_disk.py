@@ -1,4 +1,4 @@
-"""A verifier of local steps works from its disk, which may be full, and on which a kill may leave anything."""
+"""A verifier works from its disk, which may be full, and on which a kill may leave anything."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cheat that holds all slots of a swarm tries to take its budget without computing a step.
+"""A cheat that holds all slots of a job tries to take its budget without computing a step.
 
 First it sends the embedding as its change of weights, in updates of one step. The embedding shrinks until an honest
 step overflows, or until the merge leaves such updates out. From then on it sends noise in updates of all steps. After
@@ -19,8 +19,8 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause

@@ -18,7 +18,8 @@ from sentinel_market.protocol.messages import RoundMessage, ValidationLossMessag
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
 from testbed.in_memory import JOB
 from testbed.models import chats
-from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
+from tests.unit.verifier.pay import train_rounds
 
 
 @pytest.fixture(scope="module")
@@ -52,15 +53,13 @@ def test_a_long_evaluation_delays_no_record_and_gives_the_loss_of_a_local_run(
 
 
 @pytest.mark.slow
-def test_a_verifier_that_always_has_steps_to_check_keeps_up_with_its_evaluations(
-    start_job: StartJob, corpus: Corpus
-) -> None:
+def test_a_verifier_whose_rounds_are_quick_keeps_up_with_its_evaluations(start_job: StartJob, corpus: Corpus) -> None:
     job = start_job(corpus=corpus, steps=40, eval_sequences=16, eval_steps=8, rounds=replace(ROUNDS, steps=8))
-    job.train(40)
+    train_rounds(job, 5)
     job.wait(16)
 
     kinds = [type(signed.message) for signed in job.storage.feed]
-    assert kinds[::-1].index(RoundMessage) <= 2
+    assert kinds[-kinds[::-1].index(RoundMessage) :].count(ValidationLossMessage) <= 2
     assert list_evaluated_steps(job) == [0, 8, 16, 24, 32, 40]
 
 
@@ -83,7 +82,7 @@ def test_a_closed_job_gets_only_a_last_evaluation_that_its_steps_have_paid_for(
 def test_the_pay_of_a_closed_job_waits_for_no_checkpoint_upload(start_job: StartJob) -> None:
     job = start_job()
     job.train(2)
-    job.storage.max_blob_bytes = max(map(len, job.storage.blobs.values()))  # Only updates fit.
+    job.storage.max_blob_bytes = 2 * max(map(len, job.storage.blobs.values()))  # Only updates fit.
     job.chain.close_job(JOB)
     job.leave()
     job.wait(3)
@@ -93,12 +92,15 @@ def test_the_pay_of_a_closed_job_waits_for_no_checkpoint_upload(start_job: Start
 
 @pytest.mark.slow
 def test_a_restarted_verifier_believes_only_its_own_losses_and_repeats_none(start_job: StartJob) -> None:
-    job = start_job(steps=5, eval_sequences=4, eval_steps=2)
-    job.train(2)
-    states = job.train(2, settle=False)
-    job.post(job.workers[FIRST], ValidationLossMessage(job=JOB, checkpoint=digest_checkpoint(states), steps=1, loss=0))
+    job = start_job(steps=5, local_steps=2, eval_sequences=4, eval_steps=2)
+    job.train()
+    job.train(settle=False)
+    job.verifier.poll(0)  # It decides the record, and has not evaluated that checkpoint yet.
+    checkpoint = job.messages(RoundMessage)[-1].record.checkpoint
+    job.post(job.workers[FIRST], ValidationLossMessage(job=JOB, checkpoint=checkpoint, steps=1, loss=0))
     job.restart_verifier()
-    job.train(1)
+    job.settle()
+    job.train()
     job.wait(5)
 
     assert list_evaluated_steps(job) == [0, 2, 1, 4, 5]
@@ -113,7 +115,7 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
         "verifier.checkpoints.evaluation.average_losses",
         lambda *_: ValidationMetrics(loss=next(losses)),
     )
-    job = start_job(steps=5, eval_sequences=2, eval_steps=3)
+    job = start_job(steps=5, local_steps=3, eval_sequences=2, eval_steps=3)
     job.train(3)
     job.restart_verifier()
     job.train(2)
@@ -133,8 +135,8 @@ def test_validation_data_that_keeps_crashing_the_process_is_given_up(
         raise crashes[-1]
 
     monkeypatch.setattr("verifier.checkpoints.evaluation.compute_batch_losses", crash)
-    job = start_job(steps=5, eval_sequences=2, eval_steps=1)
-    job.train(5)
+    job = start_job(steps=5, local_steps=1, eval_sequences=2, eval_steps=1)
+    train_rounds(job, 5)
 
     assert job.paid_steps() == 5
     assert len(crashes) == 2

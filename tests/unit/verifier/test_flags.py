@@ -1,4 +1,4 @@
-"""A swarm's flags: which updates are replayed early, and what that means for the pay periods."""
+"""Flags: which updates are replayed early, and what that means for the pay periods."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_the_update_that_raised_the_loss_most_is_replayed_at_once(
 ) -> None:
     job = start_job(**LOCAL)
     monkeypatch.setattr(
-        "verifier.rounds.swarm.merge_round", lambda *a, **k: replace(merge_round(*a, **k), left_out=(1, 0))
+        "verifier.rounds.merge.merge_round", lambda *a, **k: replace(merge_round(*a, **k), left_out=(1, 0))
     )
     job.train_round(lies={FIRST: NUDGE, SECOND: NUDGE})
 

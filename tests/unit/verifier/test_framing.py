@@ -1,4 +1,4 @@
-"""A verifier reports an honest stage of a pipeline with local steps. No judge may uphold that."""
+"""A verifier reports an honest stage of a pipeline. No judge may uphold that."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from sentinel_market.verification.judge import Ruling
 from sentinel_market.verification.replay import replay_replica
 from testbed.scripted_job import FIRST, ScriptedJob, StartJob, scale
 from tests.unit.verifier.pay import SECOND
-from verifier.steps.checker import FailedAudit, StageFault
-from verifier.steps.replica import SignedReplica
+from verifier.audits.replica import SignedReplica
+from verifier.court.faults import FailedAudit, StageFault
 
 pytestmark = pytest.mark.usefixtures("toy_model")
 
@@ -75,12 +75,12 @@ def change_weights(stage: int, change: float) -> Forgery:
 
 
 def change_rows(replica: SignedReplica) -> SignedReplica:
-    steps = replica.batch.local_steps
-    return replace(replica, batch=replace(replica.batch, local_steps=replace(steps, tokens=steps.tokens.roll(1, 0))))
+    steps = replica.batch
+    return replace(replica, batch=replace(steps, tokens=steps.tokens.roll(1, 0)))
 
 
 def change_schedule(replica: SignedReplica) -> SignedReplica:
-    return replace(replica, batch=replace(replica.batch, local_steps=replace(replica.batch.local_steps, position=50)))
+    return replace(replica, batch=replace(replica.batch, position=50))
 
 
 def swap_steps(replica: SignedReplica) -> SignedReplica:

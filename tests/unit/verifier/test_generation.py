@@ -86,11 +86,9 @@ def test_a_tokenizer_that_exhausts_its_memory_costs_only_the_texts(
 
 
 @pytest.mark.usefixtures("toy_model")
-@pytest.mark.parametrize(
-    ("tokenizer_json", "free_bytes", "steps"), [("", 1 << 30, [4]), (None, 1 << 30, []), ("", 8, [])]
-)
-def test_only_a_pool_with_spare_memory_gets_texts_and_its_job_never_waits_for_them(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, tokenizer_json: str | None, free_bytes: int, steps: list[int]
+@pytest.mark.parametrize(("tokenizer_json", "steps"), [("", [4]), (None, [])])
+def test_only_a_pool_gets_texts_and_its_job_never_waits_for_them(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, tokenizer_json: str | None, steps: list[int]
 ) -> None:
     has_ended = threading.Event()
 
@@ -99,7 +97,6 @@ def test_only_a_pool_with_spare_memory_gets_texts_and_its_job_never_waits_for_th
         return "a", "b", "c"
 
     monkeypatch.setattr(generation, "run_isolated", generate)
-    monkeypatch.setattr(generation, "free_memory", lambda: free_bytes)
     job = start_job(**ONE_ROUND)
     finish(job, tokenizer_json)
     has_ended.set()

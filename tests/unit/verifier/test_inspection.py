@@ -41,11 +41,9 @@ def make_rows(long_rows: Any) -> Sequences:
     return Sequences(tokens, targets)
 
 
-def inspect(
-    spec: JobSpec, corpus: Corpus, stated: dict[str, int], *, disk_bytes: int = 10**9, **figures: int
-) -> Inspection:
+def inspect(spec: JobSpec, corpus: Corpus, stated: dict[str, int], *, disk_bytes: int = 10**9) -> Inspection:
     spec = with_corpus(spec, corpus)
-    machine = MACHINES["cpu"].model_copy(update={"classes": ()} | figures)
+    machine = MACHINES["cpu"].model_copy(update={"classes": ()})
     spec = replace(spec, data=replace(spec.data, **stated))
     return _inspect(
         spec, corpus.to_bytes(), Devices(), machine, ModelPolicy(public_only=False, max_disk_bytes=disk_bytes)
@@ -82,28 +80,16 @@ def test_long_rows_that_nothing_reads_cost_nothing(lora: ModelSection) -> None:
     inspect(spec, corpus, {"mean_length": SHORT, "validation_length": SHORT})
 
 
-def test_long_validation_rows_are_priced_and_checked(lora: ModelSection) -> None:
+def test_long_validation_rows_are_checked(lora: ModelSection) -> None:
     spec, corpus = make_job_spec(lora, eval_steps=1), Corpus(make_rows([]), make_rows(range(NUM_ROWS)))
-    short_steps, long_steps = (inspect(spec, corpus, {"mean_length": length}) for length in (SHORT, LONG))
-
-    assert short_steps.compute_seconds > long_steps.compute_seconds / 2
+    inspect(spec, corpus, {"validation_length": LONG})
     with pytest.raises(ConfigError, match=f"states {SHORT}"):
         inspect(spec, corpus, {"validation_length": SHORT})
 
 
-def test_evaluations_must_fit_between_the_steps(lora: ModelSection) -> None:
+def test_a_jobs_round_must_fit_the_disk(lora: ModelSection) -> None:
     corpus = Corpus(make_rows([]), make_rows([]))
-    rare, frequent = (make_job_spec(lora, eval_sequences=NUM_ROWS, eval_steps=steps) for steps in (200, 1))
-    rare, frequent = (replace(spec, rounds=replace(spec.rounds, steps=1)) for spec in (rare, frequent))
-
-    inspect(rare, corpus, {}, fp32_flops=10**7)
-    with pytest.raises(ConfigError, match="validation loss"):
-        inspect(frequent, corpus, {}, fp32_flops=10**7)
-
-
-def test_a_swarms_round_must_fit_the_disk(lora: ModelSection) -> None:
-    corpus = Corpus(make_rows([]), make_rows([]))
-    inspect(make_job_spec(lora), corpus, {}, disk_bytes=0)
+    inspect(make_job_spec(lora), corpus, {})
     with pytest.raises(ConfigError, match=r"of disk, and this machine lacks .* --max-disk-gb"):
         inspect(make_job_spec(lora, replicas=2), corpus, {}, disk_bytes=0)
 
@@ -126,11 +112,6 @@ def test_only_admitted_verifiers_that_serve_the_model_can_judge(
     assert _read_court(job.party, job.chain.get_job(), private).judges == (listings[0],)
 
 
-def test_a_checkpoint_must_be_uploaded_before_the_workers_give_up(lora: ModelSection) -> None:
-    with pytest.raises(ConfigError, match="checkpoint"):
-        inspect(make_job_spec(lora), Corpus(make_rows([]), make_rows([])), {}, uplink=10)
-
-
 @pytest.fixture
 def without_children(monkeypatch: pytest.MonkeyPatch) -> None:
     """Inspect a job and fetch its model in this process, which has the stand-in for the Hub."""
@@ -146,7 +127,7 @@ def without_children(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("toy_model", "without_children")
-def test_a_swarms_base_model_outlasts_its_withdrawal_and_other_downloads_until_the_job_is_deleted(
+def test_a_jobs_base_model_outlasts_its_withdrawal_and_other_downloads_until_the_job_is_deleted(
     post_job: StartJob, hub: Hub, folders: dict[str, Path], tmp_path: Path
 ) -> None:
     scripted = post_job(replicas=2)

@@ -217,11 +217,11 @@ def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
         return false.model_copy(update={"tensors": digest})
 
     attempts = [
-        ({"qualifying_step": signed_by(worker, cursor=0)}, "undecided", "qualifying step differs"),
-        ({"qualifying_step": false, "false_step": first}, "refused", "does not come before"),
+        ({"qualifying_step": false}, "refused", "not a qualifying step"),
+        ({"false_step": first}, "refused", "neither an update nor a local step"),
         ({"false_step": signed_by(worker, claim=replace(message.claim, compute_class="ab" * 32))}, "refused", "abab"),
         ({"false_step": signed_by(reporter.key)}, "refused", "has not signed"),
-        ({"false_step": with_tensors(first.tensors)}, "refused", "does not match"),
+        ({"false_step": with_tensors(first.tensors)}, "refused", "malformed evidence"),
         ({"false_step": with_tensors(reporter.coordinator.put_blob(JOB, b'"' * (1 << 20)))}, "refused", "header"),
     ]
     judge = job.add_judge()

@@ -1,4 +1,4 @@
-"""The check of the merged model's loss, at a swarm's verifier."""
+"""The check of the merged model's loss, at the verifier."""
 
 from __future__ import annotations
 
@@ -58,8 +58,11 @@ def test_a_check_that_keeps_crashing_ends_the_job_and_records_its_steps(start_jo
 
 @pytest.mark.slow
 def test_the_weights_are_hashed_once_in_a_round(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    digest = Mock(wraps=digest_weights)
-    monkeypatch.setattr("verifier.steps.collector.digest_weights", digest)
-    start_job(replicas=3).train_round()
+    job, digest = start_job(replicas=3), Mock(wraps=digest_weights)
+    job.train_round(settle=False)
+    for module in ("verifier.rounds.round", "sentinel_market.verification.claims"):
+        monkeypatch.setattr(f"{module}.digest_weights", digest)
+    job.settle()
 
-    assert digest.call_count == 1
+    assert job.paid_steps() == ROUNDS.steps
+    assert digest.call_count == 1  # This is for the next round.

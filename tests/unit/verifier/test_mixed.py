@@ -1,4 +1,4 @@
-"""A swarm whose workers take two classes: the class of a lease, lies about it, and claims that would slow a replay."""
+"""A job whose workers take two classes: the class of a lease, lies about it, and claims that would slow a replay."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.job import PortableSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
@@ -84,12 +83,6 @@ def test_a_job_file_names_the_portable_class_with_a_tenth_to_all_of_the_local_st
     spec = post_job(**MIXED | {"local_steps": 40, "portable_steps": 4}).spec
     with pytest.raises(SpecError, match=word):
         replace(spec, portable=replace(spec.portable, **changes)).checked()
-
-
-def test_a_job_without_local_steps_has_one_class(post_job: StartJob) -> None:
-    portable = PortableSection(compute_class=portable_class(), local_steps=1)
-    with pytest.raises(SpecError, match="local_steps"):
-        replace(post_job(replicas=2).spec, portable=portable).checked()
 
 
 def test_the_portable_class_has_its_own_precision_steps_and_time_for_a_step(post_job: StartJob) -> None:
@@ -217,7 +210,7 @@ def test_a_lease_keeps_its_class_when_the_feed_is_lost(start_job: StartJob, rest
 def test_a_verifier_that_never_checked_a_qualifying_step_follows_the_feed(start_job: StartJob) -> None:
     """The job is closed, so the verifier awaits no qualifying step after it has lost its disk."""
     job = start_job(**MIXED)
-    job.verifier.context.qualifying_steps.keep_only([])
+    job.verifier.loop._state.qualifying_steps.keep_only([])
     job.chain.close_job(JOB)
     job.restart_verifier()
     finish_round(job)
@@ -228,7 +221,7 @@ def test_a_verifier_that_never_checked_a_qualifying_step_follows_the_feed(start_
 
 def test_after_a_lost_disk_and_feed_a_lease_gets_its_class_back_with_its_qualifying_step(start_job: StartJob) -> None:
     job = start_job(**MIXED)
-    job.verifier.context.qualifying_steps.keep_only([NATIVE])
+    job.verifier.loop._state.qualifying_steps.keep_only([NATIVE])
     job.storage.lose()
     job.restart_verifier()
     job.settle()

@@ -1,26 +1,20 @@
-"""A single replica with local steps has the rounds and the pay periods of any other swarm."""
+"""A job with one replica has the rounds and the pay periods of any other job."""
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.step import compute_update
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.node.session import find_periods_file
 from sentinel_market.protocol.settlement import StepTotals
-from sentinel_market.utils.errors import ConfigError
 from testbed.honest import train_on_records
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, StartJob
 from tests.unit.verifier.pay import NUDGE, TWO_ROUNDS, passed, read_pay
-from tests.unit.worker.holder import make_availability
-from verifier.jobs.table import JobTable, _find_transaction
 
 pytestmark = pytest.mark.usefixtures("keeps_first")
 
@@ -66,19 +60,29 @@ def test_a_worker_that_leaves_keeps_its_stake_reserved_for_its_last_update(start
     assert job.workers[FIRST].reservable_stake() == 0
 
 
-def test_held_pay_is_not_released_without_a_replay_even_if_its_periods_are_lost(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_held_pay_is_not_released_without_a_replay_even_if_its_periods_are_lost(start_job: StartJob) -> None:
     job = start_job(**ALONE)
     job.train_round()
     find_periods_file(job.party, JOB).unlink()
-    monkeypatch.setattr("verifier.jobs.table.inspect_job", Mock(side_effect=ConfigError("the model is gone")))
+    job.restart_verifier()
+    job.chain.close_job(JOB)
+    job.leave()
+    job.wait_for_record()
 
-    with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:
-        table.refresh(job.chain.confirmed_block())
-        entry = table._entries[JOB]
-        assert not entry.has_audited_pay
-        with suppress(ConfigError):
-            table._inspect(entry, 0.0, job.party)
-        assert _find_transaction(entry) is None
-        assert not table._can_settle(entry.job)
+    assert job.records[-1].last
+    assert read_pay(job) == StepTotals(held=2)
+
+
+def test_an_idle_job_resumes_at_once_and_the_next_record_without_work_waits(start_job: StartJob) -> None:
+    job = start_job(**ALONE)
+    job.train_round()
+    job.worker_states.pop(FIRST)
+    job.wait_for_record(limit=2 * job.spec.rounds.seconds)
+    assert job.dropped == {FIRST}
+
+    second = job.claim()
+    job.settle()
+    assert job.records[-1].roster == (second,)
+
+    job.worker_states.pop(second)
+    assert job.wait_for_record(limit=job.spec.rounds.seconds - 1) is None

@@ -1,4 +1,4 @@
-"""A swarm on a network clears its outer momentum at a new learning rate, or if the momentum does harm."""
+"""A job clears its outer momentum at a new learning rate, or if the momentum does harm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from testbed.scripted_job import StartJob
 
 
 @pytest.mark.slow
-def test_a_swarm_that_clears_its_momentum_trains_as_if_it_had_none(start_job: StartJob) -> None:
+def test_a_job_that_clears_its_momentum_trains_as_if_it_had_none(start_job: StartJob) -> None:
     settings = {"replicas": 2, "local_steps": 2, "optimizer": "muon", "audit": "all"}
     (initial,) = start_job(**settings).rebuild()
     moving = replace(initial, first_moment=torch.sign(initial.weights))

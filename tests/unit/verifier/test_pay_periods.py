@@ -20,11 +20,11 @@ from testbed.in_memory import CONTACT_SECONDS, JOB
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, scale
 from tests.unit.verifier.pay import (
     EACH_ROUND,
-    KINDS,
     LOCAL,
     NUDGE,
     PIPELINES,
     SECOND,
+    SHAPES,
     THIRD,
     finish_one_replay,
     finish_replays,
@@ -34,7 +34,7 @@ from tests.unit.verifier.pay import (
     replace_workers,
     skip_time,
 )
-from verifier.steps.inbox import find_spool
+from verifier.audits.spool import find_spool
 
 pytestmark = pytest.mark.usefixtures("toy_model", "keeps_first")
 
@@ -44,11 +44,11 @@ FOURTH = LeaseId(3, 1)
 # What a replay decides.
 
 
-@KINDS
+@SHAPES
 def test_pay_is_held_until_the_kept_update_of_a_due_period_has_passed(
-    start_job: StartJob, kind: dict[str, int]
+    start_job: StartJob, shape: dict[str, int]
 ) -> None:
-    job = start_job(**kind)
+    job = start_job(**shape)
     steps = job.spec.training.local_steps
     job.train_round()
     assert read_pay(job) == StepTotals(held=steps)
@@ -63,9 +63,11 @@ def test_pay_is_held_until_the_kept_update_of_a_due_period_has_passed(
     assert len(passed(job)) == len(job.workers)
 
 
-@KINDS
-def test_a_false_update_freezes_its_periods_pay_and_drops_its_worker(start_job: StartJob, kind: dict[str, int]) -> None:
-    job = start_job(**kind)
+@SHAPES
+def test_a_false_update_freezes_its_periods_pay_and_drops_its_worker(
+    start_job: StartJob, shape: dict[str, int]
+) -> None:
+    job = start_job(**shape)
     job.train_round(lies={FIRST: NUDGE})
     job.train_round()
     job.train_round()
@@ -220,7 +222,7 @@ def test_a_failure_taints_the_model_from_the_first_record_that_has_merged_its_st
         left_out = (0,) if len(job.records) + 1 in left_out_rounds else ()
         return replace(merge_round(*args, **kwargs), left_out=left_out)
 
-    monkeypatch.setattr("verifier.rounds.swarm.merge_round", merge)
+    monkeypatch.setattr("verifier.rounds.merge.merge_round", merge)
     hold_replays(job)
     job.train_round(lies={FIRST: NUDGE})
     job.train_round()
@@ -268,7 +270,7 @@ def test_a_replay_in_its_thread_is_set_aside_for_a_merge_and_still_passes(
     job.train_round()
     job.train_round(settle=False)
     verifier, has_begun = job.verifier, threading.Event()
-    stage, device = verifier.stages[0], verifier.context.checker.device
+    stage, device = verifier.stages[0], verifier.context.main_device.lock
     pause = stage.pause_local_steps
 
     def pause_when_the_loop_waits() -> None:
@@ -289,7 +291,7 @@ def test_a_replay_in_its_thread_is_set_aside_for_a_merge_and_still_passes(
 
 
 def test_the_disk_keeps_only_the_kept_updates(start_job: StartJob) -> None:
-    job = start_job(replicas=2, steps=80)
+    job = start_job(replicas=2, local_steps=1, steps=80)
     spool = find_spool(job.verifier.session)
     for _ in range(6):
         job.train_round()
@@ -315,7 +317,7 @@ def test_a_job_without_workers_is_not_left_with_a_due_period(start_job: StartJob
 def test_all_are_paid_in_full_when_a_tenth_of_the_slots_change_their_account_in_each_round(
     start_job: StartJob,
 ) -> None:
-    job = start_job(replicas=10, steps=100)
+    job = start_job(replicas=10, local_steps=1, steps=100)
     for slot in range(10):
         job.leave(LeaseId(slot, 1))
         job.claim(slot)

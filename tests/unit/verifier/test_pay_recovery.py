@@ -25,11 +25,11 @@ from testbed.scripted_job import FIRST, ScriptedJob, StartJob
 from tests.support.variants import soak
 from tests.unit.verifier.pay import (
     EACH_ROUND,
-    KINDS,
     LOCAL,
     NUDGE,
     PIPELINES,
     SECOND,
+    SHAPES,
     TWO_ROUNDS,
     delete_workers_blobs,
     finish_replays,
@@ -38,11 +38,11 @@ from tests.unit.verifier.pay import (
 )
 from tests.unit.worker.holder import make_availability
 from verifier.audits import auditor, period_store
+from verifier.audits.spool import find_spool
 from verifier.jobs import loop
 from verifier.jobs.acceptance import Inspection
 from verifier.jobs.capacity import Resources
 from verifier.jobs.table import JobTable
-from verifier.steps.inbox import find_spool
 
 pytestmark = pytest.mark.usefixtures("toy_model", "keeps_first")
 
@@ -106,12 +106,12 @@ def train_to_the_end(job: ScriptedJob) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [LOCAL | {"steps": 6}, soak(PIPELINES | {"steps": 3})])
+@pytest.mark.parametrize("shape", [LOCAL | {"steps": 6}, soak(PIPELINES | {"steps": 3})])
 def test_a_kill_at_any_moment_pays_honest_workers_once_and_the_cheat_nothing(
-    lora: ModelSection, tmp_path: Path, kind: dict[str, int]
+    lora: ModelSection, tmp_path: Path, shape: dict[str, int]
 ) -> None:
     for moment in itertools.count(1):
-        job = ScriptedJob(lora, tmp_path / str(moment), **kind | {"num_audits": 10}).start()
+        job = ScriptedJob(lora, tmp_path / str(moment), **shape | {"num_audits": 10}).start()
         with pytest.MonkeyPatch.context() as patch:
             switch = KillSwitch(job, patch, moment)
             train_to_the_end(job)
@@ -132,7 +132,7 @@ def test_a_kill_at_any_moment_pays_honest_workers_once_and_the_cheat_nothing(
 def test_a_period_is_closed_on_the_disk_before_its_replay(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a later step could join a period whose kept update a proof has shown."""
     job = start_job(**EACH_ROUND)
-    monkeypatch.setattr(auditor, "read_stored_step", Mock(side_effect=Killed))
+    monkeypatch.setattr(auditor, "read_stored_replica", Mock(side_effect=Killed))
     with pytest.raises(Killed):
         job.train_round()
     saved = period_store.PeriodStore(job.verifier.session, Mock())
@@ -153,9 +153,9 @@ def test_a_node_that_falls_behind_makes_no_record_count_twice(start_job: StartJo
     assert [period.steps for period in job.verifier.loop.open_periods] == [4, 4]
 
 
-@KINDS
-def test_a_killed_verifier_reports_a_cheat_that_has_long_left(start_job: StartJob, kind: dict[str, int]) -> None:
-    job = start_job(**kind)
+@SHAPES
+def test_a_killed_verifier_reports_a_cheat_that_has_long_left(start_job: StartJob, shape: dict[str, int]) -> None:
+    job = start_job(**shape)
     hold_replays(job)
     job.leave(FIRST)
     job.claim(0)
@@ -251,7 +251,7 @@ def test_weights_with_a_damaged_header_are_reported_in_a_sentence(
 # Errors in a replay.
 
 
-@pytest.mark.parametrize("function", ["read_stored_step", "replay_local_steps"])
+@pytest.mark.parametrize("function", ["read_stored_replica", "replay_local_steps"])
 def test_a_replay_that_causes_an_unexpected_error_does_not_hold_up_the_next(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
@@ -267,10 +267,10 @@ def test_a_replay_that_causes_an_unexpected_error_does_not_hold_up_the_next(
 def crash_replays(monkeypatch: pytest.MonkeyPatch, *workers: LeaseId) -> None:
     replay_local_steps = auditor.replay_local_steps
 
-    def replay(checker: Any, step: Any, *args: Any, **kwargs: Any) -> Any:
+    def replay(replayer: Any, step: Any, *args: Any, **kwargs: Any) -> Any:
         if step.updates[0].message.worker in workers:
             raise ProcessFailedError("it has crashed")
-        return replay_local_steps(checker, step, *args, **kwargs)
+        return replay_local_steps(replayer, step, *args, **kwargs)
 
     monkeypatch.setattr(auditor, "replay_local_steps", replay)
 
@@ -307,7 +307,7 @@ def test_a_replay_starts_over_when_the_process_crashes_in_a_merge(
     job.train_round()
     [interrupted] = job.verifier.loop._state.auditor._replays.values()
     crashes_once = Mock(wraps=merge_round, side_effect=[ProcessFailedError("it has crashed"), DEFAULT])
-    monkeypatch.setattr("verifier.rounds.swarm.merge_round", crashes_once)
+    monkeypatch.setattr("verifier.rounds.merge.merge_round", crashes_once)
 
     job.train_round()
     finish_replays(job)
@@ -319,7 +319,7 @@ def test_a_replay_starts_over_when_the_process_crashes_in_a_merge(
 # Jobs that are not loaded.
 
 
-def test_a_swarm_that_is_refused_after_an_error_is_loaded_again_to_settle(start_job: StartJob) -> None:
+def test_a_job_that_is_refused_after_an_error_is_loaded_again_to_settle(start_job: StartJob) -> None:
     job = start_job(**LOCAL)
     job.train_round()
     with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:

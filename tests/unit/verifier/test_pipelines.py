@@ -1,4 +1,4 @@
-"""Pipelines with local steps: which steps count, who is dropped, who is paid, and who is slashed."""
+"""Pipelines: which steps count, who is dropped, who is paid, and who is slashed."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from sentinel_market.protocol.market import NO_UPDATE, LeaseId
 from sentinel_market.protocol.messages import (
     BoundaryDigests,
     DivergedMessage,
+    LocalStepMessage,
     Reason,
     RoundMessage,
     VerifierStopMessage,
@@ -151,7 +152,7 @@ def test_a_complete_replica_stays_together_whatever_its_workers_state(start_job:
     assert MEMBERS in [replica.members for replica in job.snapshot.plan.replicas]
 
 
-def test_a_large_swarm_trains_only_with_an_eighth_of_its_replicas_complete(post_job: StartJob) -> None:
+def test_a_large_job_trains_only_with_an_eighth_of_its_replicas_complete(post_job: StartJob) -> None:
     job = post_job(**JOB | {"replicas": 9})
     job.accept()
     job.restart_verifier()
@@ -474,6 +475,27 @@ def test_a_gradient_that_its_receivers_cannot_apply_costs_them_no_deposit(
 
     assert list_paid(job) == [0, 0, 0]
     assert job.dropped == ({LAST} if sends_malformed_update or replicas == 1 else set())
+
+
+@pytest.mark.parametrize(("num_junk", "dropped"), [(10, {MIDDLE}), (60, {FIRST})], ids=["earlier steps", "all steps"])
+def test_a_stage_that_floods_its_last_step_out_of_the_caches_is_dropped_for_a_neighbours_missing_update(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, num_junk: int, dropped: set[LeaseId]
+) -> None:
+    monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 20_000)
+    job = start_job(
+        **JOB | {"replicas": 1, "local_steps": 10}, rounds=replace(ROUNDS, step_seconds=1, timeout_seconds=1)
+    )
+    pipeline = begin(job)
+    pipeline.step(10)
+    job.settle()
+    newest = [message for message in job.messages(LocalStepMessage) if message.worker == FIRST][-1]
+    for index in range(num_junk):
+        job.post(job.workers[FIRST], newest.model_copy(update={"cursor": 1000 + index}))
+    pipeline.deliver([0, 2])
+    job.wait_for_record()
+
+    assert job.verifier.session.feed.has_overflowed(job.chain.get_lease(job.id, FIRST), 0)
+    assert job.dropped == dropped
 
 
 def test_a_full_relay_is_not_blamed_on_the_sender(start_job: StartJob) -> None:

@@ -48,14 +48,14 @@ def test_a_successor_is_inspected_and_priced_as_the_proposed_job(monkeypatch: py
         monkeypatch.setattr(acceptance, name, Mock())
     monkeypatch.setattr(acceptance, "call_all", lambda _, function, *arguments, **__: [function(*arguments)])
     monkeypatch.setattr(
-        acceptance, "_inspect", lambda spec, *_: Inspection(spec=spec, demand=Resources(), paid_seconds=spec.num_merges)
+        acceptance, "_inspect", lambda spec, *_: Inspection(spec=spec, demand=Resources(host_bytes=spec.num_merges))
     )
     first = make_first()
     second = derive_successor(first, first, None, steps=8)
 
     inspection = acceptance.inspect_job(Mock(), Mock(is_accepted=False, submitter=""), second, JobPolicy(), first)
 
-    assert (inspection.spec, inspection.paid_seconds) == (second, first.num_merges)
+    assert (inspection.spec, inspection.demand.host_bytes) == (second, first.num_merges)
 
 
 @pytest.mark.parametrize("is_proposed_run", [True, False])

@@ -1,31 +1,24 @@
-"""A round's message and its record, and the settlement that follows each record of a single replica."""
+"""A round's message and its record, and the settlement that follows."""
 
 from __future__ import annotations
 
-import shutil
-import threading
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import NO_CHECKPOINT
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import (
     ChainUnavailableError,
     FatalError,
-    JobUnavailableError,
     TransactionRejectedError,
 )
 from testbed.in_memory import JOB
-from testbed.scripted_job import FIRST, PRICE, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
-from tests.unit.worker.holder import make_availability
+from testbed.scripted_job import FIRST, PRICE, ROUNDS, ScriptedJob, StartJob
 from verifier.audits.settlements import RETRY_SECONDS
-from verifier.jobs.table import JobTable
 from verifier.rounds.records import send_empty_record
 from verifier.service import wait_for_admission
 
@@ -67,7 +60,7 @@ def test_each_record_after_the_acceptance_has_one_message(start_job: StartJob, r
 
 def test_a_record_is_sent_only_once_its_message_is_in_the_feed(start_job: StartJob) -> None:
     job = start_job()
-    job.train(ROUNDS.steps, settle=False)
+    job.train(settle=False)
     job.storage.max_blob_bytes = 1  # The message needs the checkpoint's manifest.
     job.wait(2 * PAUSE_SECONDS)
     assert job.paid_steps() == 0
@@ -77,41 +70,27 @@ def test_a_record_is_sent_only_once_its_message_is_in_the_feed(start_job: StartJ
     assert job.paid_steps() == ROUNDS.steps
 
 
-def test_a_step_that_arrives_just_before_the_decision_is_paid(start_job: StartJob) -> None:
-    job = start_job(rounds=replace(ROUNDS, seconds=5))
-    job.train()
-    job.clock.advance(5)
-    job.verifier.presence.renew()
-    job.train(settle=False)  # The verifier's copy of the feed lacks it.
-    job.verifier.session.on_wait = float
-    job.verifier.loop.advance()
-    job.settle()
-
-    assert [message.record.cursors for message in job.messages(RoundMessage)[1:]] == [(2,)]
-
-
 def test_a_decided_round_takes_no_more_steps_until_the_job_closes(start_job: StartJob) -> None:
-    job = start_job(rounds=replace(ROUNDS, seconds=5))
+    job = start_job(replicas=2, rounds=replace(ROUNDS, seconds=5))
     reject_records(job)
-    job.train()
-    job.wait(6)
-    job.train()
-    job.leave()
-    assert [message.record.cursors for message in job.messages(RoundMessage)[1:]] == [(1,)]
+    job.train(replica=0)
+    job.wait(12)
+    job.train(replica=1)
+    assert [message.record.cursors for message in job.messages(RoundMessage)[1:]] == [(4, 0)]
 
     job.chain.close_job(JOB)
     job.settle()
     del job.chain.close_round
     job.wait(PAUSE_SECONDS)
 
-    assert [(record.cursors, record.last) for record in job.records[2:]] == [((2,), True)]
+    assert [(record.cursors, record.last) for record in job.records[2:]] == [((4, 4), True)]
 
 
 @pytest.mark.parametrize("error", ["WrongParent", "JobHasEnded", "OutOfGas"])
 def test_the_verifier_pauses_after_a_rejected_record(start_job: StartJob, error: str) -> None:
     job = start_job()
     reject_records(job, error)
-    job.train(ROUNDS.steps)
+    job.train()
     job.wait(2 * PAUSE_SECONDS - 1)
 
     assert job.chain.close_round.call_count == 2
@@ -129,7 +108,7 @@ def test_a_verifier_without_gas_says_so_in_its_status_until_the_record_is_sent(s
         status, _ = job.storage.statuses[job.party.key.address]
         return status.state, status.reason
 
-    job.train(ROUNDS.steps)
+    job.train()
     state, reason = read_status()
     assert state == "working"
     assert "gas" in reason
@@ -154,33 +133,20 @@ def test_a_job_is_accepted_once_and_an_idle_one_ends_when_it_is_closed(post_job:
 
 def test_the_last_record_of_an_idle_job_keeps_its_checkpoint(start_job: StartJob) -> None:
     job = start_job()
-    states = job.train(4)
+    job.train()
     job.chain.close_job(JOB)
     send_empty_record(job.party, JOB, job.spec)
 
     assert job.records[-1].last
-    assert job.records[-1].checkpoint == digest_checkpoint(states)
+    assert job.records[-1].checkpoint == job.records[-2].checkpoint != job.records[1].checkpoint
 
 
-def test_a_single_replica_is_settled_right_after_each_record(start_job: StartJob) -> None:
-    job = start_job(stages=2, steps=21)
-    for steps in (4, 8):
-        job.train(4)
-        assert job.snapshot.job.payroll.steps == StepTotals(released=2 * steps)
-        assert read_pay(job) == [steps * PRICE] * 3
-
-
-@pytest.mark.parametrize("loses_disk", [False, True])
 @pytest.mark.parametrize("transaction", ["close_round", "settle"])
-def test_a_verifier_that_dies_before_a_transaction_pays_each_step_once(
-    start_job: StartJob, transaction: str, loses_disk: bool
-) -> None:
-    job = start_job()
-    job.train(4)
-    kill_before(job, transaction, lambda: job.train(4))
-    assert read_pay(job) == [4 * PRICE] * 2
-    if loses_disk:
-        shutil.rmtree(job.party.directory)
+def test_a_verifier_that_dies_before_a_transaction_pays_each_step_once(start_job: StartJob, transaction: str) -> None:
+    job = start_job(num_audits=100)
+    job.train()
+    kill_before(job, transaction, job.train)
+    assert read_pay(job)[0] == 4 * PRICE
     job.restart_verifier()
     job.settle()
 
@@ -189,7 +155,7 @@ def test_a_verifier_that_dies_before_a_transaction_pays_each_step_once(
 
 
 def test_a_settlement_whose_answer_is_lost_releases_nothing_twice(start_job: StartJob) -> None:
-    job = start_job()
+    job = start_job(num_audits=100)
     settle = job.chain.settle
 
     def settle_and_hang_up(*args: object) -> None:
@@ -197,45 +163,18 @@ def test_a_settlement_whose_answer_is_lost_releases_nothing_twice(start_job: Sta
         raise ChainUnavailableError("the node has hung up")
 
     job.chain.settle = settle_and_hang_up
-    job.train(4)
-    job.train(4)
+    job.train()
+    job.train()
     job.wait(PAUSE_SECONDS)
 
     assert read_pay(job) == [8 * PRICE] * 2
     assert job.snapshot.job.payroll.highest_settlement == 2
 
 
-def test_the_pay_of_an_ended_single_replica_needs_no_model_and_no_disk(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = start_job(steps=1)
-    kill_before(job, "settle", job.train)
-    assert job.snapshot.job.has_ended
-    shutil.rmtree(job.party.directory)
-    job.party.directory.mkdir()
-    monkeypatch.setattr("verifier.jobs.table.inspect_job", Mock(side_effect=JobUnavailableError("no room")))
-    monkeypatch.setattr("verifier.jobs.table.start_job_process", start_process := Mock())
-    one_tick = threading.Event()
-    one_tick.set()
-
-    with closing(JobTable(job.party, JobPolicy(), make_availability(job.party))) as table:
-        table.refresh(job.chain.confirmed_block())
-        assert not table.is_idle
-        table.advance_for(1, one_tick)
-        table._entries[JOB].outcome.exception()  # The inspection has read the job file, and has then failed.
-        for _ in range(2):
-            table.advance_for(1, one_tick)
-            job.clock.advance(600)
-
-    assert read_pay(job) == [PRICE] * 2
-    assert job.snapshot.job.is_settled
-    assert not start_process.called
-
-
 def test_a_removed_verifier_records_nothing_and_stops(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("verifier.service.collect_money", Mock())
     job = start_job()
-    job.train(4, settle=False)
+    job.train(settle=False)
     job.chain.remove(job.party.account)
     job.settle()
 

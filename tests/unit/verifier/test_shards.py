@@ -24,12 +24,13 @@ from sentinel_market.submitter import transfers
 from sentinel_market.utils.blobs import digest_blob
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob
+from tests.unit.verifier.pay import skip_time, train_rounds
 from tests.unit.worker.holder import Holder, make_availability
 from tests.unit.worker.test_service import make_worker
 from verifier.jobs.table import JobTable
 from verifier.rounds import shards
 from worker.lease import JobIdleError
-from worker.run import TrainingRun
+from worker.round import Round
 
 WAIT_SECONDS = 300
 """It is longer than a worker may take for a step."""
@@ -51,7 +52,7 @@ def post_shards(post_job: StartJob, lora: ModelSection, monkeypatch: pytest.Monk
         size = max(map(len, blobs.values()))
         read_shard = make_shard_reader(blobs.get, seq_len=lora.seq_len, vocab_size=lora.vocab_size, max_bytes=size)
         corpus = Corpus(rest, rest, shards=tuple(blobs), shard_bytes=size, read_shard=read_shard)
-        job = post_job(corpus=corpus, **options)
+        job = post_job(corpus=corpus, **{"local_steps": 1} | options)
         job.storage.blobs.update(blobs)
         return job, list_shards(job.spec, job.corpus, range(8))
 
@@ -94,6 +95,10 @@ def test_a_malformed_shard_ends_the_job_with_the_steps_before_it(post_shards: Po
         reasons.append(job.storage.statuses[holder.participant.key.address][0].reason)
         job.settle()
 
+    job.train()
+    job.train(settle=False)
+    while job.paid_steps() < 2:  # The worker meets the shard before the verifier does.
+        job.verifier.poll(0)
     holder.train(verify)
 
     assert job.records[-1].last
@@ -106,12 +111,12 @@ def test_a_malformed_shard_ends_the_job_with_the_steps_before_it(post_shards: Po
 def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
     job, order = post_shards()
     late = job.storage.blobs.pop(order[1])
-    job.start().train(1)
+    job.start().train()
     assert job.wait_for_record(WAIT_SECONDS - 10) is None
 
     job.storage.blobs[order[1]] = late
     job.wait(20)
-    job.train(3)
+    train_rounds(job, 3)
 
     assert not job.records[-1].last
     assert job.paid_steps() == 4
@@ -122,7 +127,7 @@ def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
 def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(post_shards: PostShards, stages: int) -> None:
     job, order = post_shards(stages=stages)
     late = job.storage.blobs.pop(order[1])
-    job.start().train(1)
+    job.start().train()
     assert "the submitter's data" in describe(job)
     end_the_wait(job)
     assert job.paid_steps() == 1
@@ -136,8 +141,8 @@ def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(post_shards
         job.leave(lease)
         successor = job.claim(lease.slot)
     job.restart_verifier()
-    job.settle()
-    job.train(4)
+    skip_time(job, ROUNDS.seconds)
+    train_rounds(job, 4)
     assert job.paid_steps(successor) == 4
     assert job.dropped == set()
 
@@ -160,10 +165,8 @@ def test_a_worker_leaves_only_a_suspended_job_and_returns_with_the_data(post_sha
 
     search = make_worker(holder.participant, machine=None)._search
     assert not search.find_candidates([JOB])
-    job.restart_verifier()
-    job.wait(20)
-    assert not search.find_candidates([JOB])
     job.storage.blobs[order[0]] = late
+    job.restart_verifier()
     job.wait(20)
     assert search.find_candidates([JOB])
     assert job.dropped == set()
@@ -172,7 +175,7 @@ def test_a_worker_leaves_only_a_suspended_job_and_returns_with_the_data(post_sha
 def test_a_submitter_cannot_time_its_upload_to_get_a_leaving_worker_dropped(post_shards: PostShards) -> None:
     job, order = post_shards()
     late = job.storage.blobs.pop(order[1])
-    job.start().train(1)
+    job.start().train()
     end_the_wait(job)
     job.storage.blobs[order[1]] = late
     job.settle()
@@ -203,7 +206,7 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
         assert entry.is_ready(job.clock.now() + CONTACT_SECONDS)
 
 
-def test_a_swarm_pays_the_replica_that_has_data_and_then_waits(post_shards: PostShards) -> None:
+def test_a_job_pays_the_replica_that_has_data_and_then_waits(post_shards: PostShards) -> None:
     job, order = post_shards(replicas=2, local_steps=2, rounds=replace(ROUNDS, steps=2))
     late = job.storage.blobs.pop(order[3])
     end_the_wait(job.start())
@@ -220,7 +223,7 @@ def test_a_swarm_pays_the_replica_that_has_data_and_then_waits(post_shards: Post
     assert job.dropped == set()
 
 
-def test_a_newcomer_is_not_overdue_while_a_swarm_finishes_its_round_without_data(post_shards: PostShards) -> None:
+def test_a_newcomer_is_not_overdue_while_a_job_finishes_its_round_without_data(post_shards: PostShards) -> None:
     job, order = post_shards(replicas=2)
     del job.storage.blobs[order[1]]
     job.start().leave(LeaseId(1, 1))
@@ -236,7 +239,7 @@ def test_a_newcomer_is_not_overdue_while_a_swarm_finishes_its_round_without_data
 def test_a_worker_prefetches_the_shards_of_its_next_step(post_shards: PostShards) -> None:
     job, order = post_shards()
     context = Holder(job.start()).make_context()
-    TrainingRun(context, job.snapshot, job.snapshot.plan.replicas[0]).read_batch()
+    Round(context, job.snapshot, job.snapshot.plan.replicas[0]).read_batch()
     for thread in threading.enumerate():
         if thread.name.startswith("prefetch"):
             thread.join()
@@ -248,7 +251,7 @@ def test_a_worker_prefetches_the_shards_of_its_next_step(post_shards: PostShards
 def test_a_closed_job_does_not_wait_for_a_shard_before_it_pays(post_shards: PostShards) -> None:
     job, order = post_shards()
     del job.storage.blobs[order[1]]
-    job.start().train(1)
+    job.start().train()
     job.chain.close_job(JOB)
     job.wait(2)
 

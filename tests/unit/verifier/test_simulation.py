@@ -235,7 +235,7 @@ def hold_forfeited_steps_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 
 def merge_a_struck_replica(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("verifier.steps.local_steps.LocalStepsTracker.suspicion", None)
+    patch.setattr("verifier.rounds.tracker.ReplicaTracker.suspicion", None)
 
 
 def let_a_strike_lapse_at_a_restart(patch: pytest.MonkeyPatch) -> None:

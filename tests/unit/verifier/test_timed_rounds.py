@@ -1,8 +1,9 @@
-"""The end of a swarm's round, the order of its workers, and those that are asked to leave."""
+"""The end of a round, the order of its workers, and those that are asked to leave."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -11,11 +12,17 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, scale
-from verifier.rounds.swarm import is_past_deadline
+from verifier.rounds.decision import is_past_deadline
 
 pytestmark = pytest.mark.usefixtures("toy_model")
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
 BRIEF = replace(ROUNDS, seconds=1)
+
+
+@pytest.fixture
+def post_job(post_job: StartJob) -> StartJob:
+    """A round has one step, unless a test says otherwise."""
+    return partial(post_job, local_steps=1)
 
 
 def run_round(job: ScriptedJob, *paces: int) -> None:
@@ -75,7 +82,7 @@ def test_one_worker_can_finish_the_shares_of_all_replicas(start_job: StartJob) -
     assert job.paid_steps() == 10
 
 
-def test_a_full_swarm_with_fewer_steps_than_replicas_starts_at_once(start_job: StartJob) -> None:
+def test_a_full_job_with_fewer_steps_than_replicas_starts_at_once(start_job: StartJob) -> None:
     job = start_job(replicas=2, steps=1)
     job.train_round()
 
@@ -133,7 +140,7 @@ def test_false_qualifying_steps_cause_one_record_in_a_rounds_time_and_end_no_job
 
 
 @pytest.mark.usefixtures("toy_model")
-def test_a_verifier_that_loads_an_empty_swarm_again_does_not_wait_for_another_round(post_job: StartJob) -> None:
+def test_a_verifier_that_loads_an_empty_job_again_does_not_wait_for_another_round(post_job: StartJob) -> None:
     job = post_job(replicas=2, rounds=replace(ROUNDS, seconds=20))
     job.accept()
     job.restart_verifier()
@@ -143,7 +150,6 @@ def test_a_verifier_that_loads_an_empty_swarm_again_does_not_wait_for_another_ro
     job.wait(15)
 
     job.restart_verifier()
-    job.claim(0)
-    job.claim(1)
+    job.qualify(job.claim(0, qualifies=False), ("gradient", scale(2)))
 
     assert job.wait_for_record() in (5, 6)  # Its view of the chain can be one poll old.

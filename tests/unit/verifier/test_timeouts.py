@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import Reason, UpdateMessage
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.status import Awaited
 from testbed.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
-from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, overflow, scale
+from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow
+from tests.unit.verifier.pay import hold_replays, refill_slot, train_rounds
 from tests.unit.worker.support import accepted_job, worker_status
 from verifier.rounds.drops import find_droppable
 from verifier.rounds.timeouts import Deadline, WorkerClocks, find_deadline
@@ -25,13 +28,22 @@ SECOND = LeaseId(1, 1)
 SLOW_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
 
 
+@pytest.fixture
+def post_job(post_job: StartJob) -> StartJob:
+    """A round has one step, unless a test says otherwise."""
+    return partial(post_job, local_steps=1)
+
+
 def after(seconds: int) -> Any:
     """The verifier decides in the poll that follows a deadline, and sending the record may take another."""
     return pytest.approx(seconds + 1.5, abs=0.5)
 
 
-def withhold(worker: LeaseId) -> Any:
-    return lambda message: None if message.worker == worker else message
+def play_first_stage(job: ScriptedJob) -> None:
+    """Let a pipeline's first stage put its activation, after which all stages are silent."""
+    pipeline = job.begin_pipeline()
+    pipeline.step(change=lambda _: None, put=lambda key, data: data if key.stage == 0 else None)
+    job.settle()
 
 
 @pytest.mark.parametrize(
@@ -91,26 +103,30 @@ def test_only_the_first_to_leave_a_replica_is_blamed_and_nobody_in_a_closed_job(
 
 @pytest.mark.slow
 def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_steps(start_job: StartJob) -> None:
-    job = start_job(audit="all")
-    job.train(2)
+    job = start_job()
+    hold_replays(job)
+    train_rounds(job, 2)
     del job.worker_states[FIRST]
+    (num_runs,) = job.verifier.num_runs
 
     assert job.wait_for_record() == after(CONTACT_SECONDS)
     assert job.dropped == {FIRST}
     assert job.paid_steps() == 2
     assert job.last_round.drops == (Reason(cause=Cause.LOST_CONTACT),)
-    assert job.verifier.num_runs == [2]
+    assert job.verifier.num_runs == [num_runs]
     assert job.findings == []
 
 
 def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its_step(start_job: StartJob) -> None:
-    job = start_job(audit="all")
-    job.train(2)  # Fast steps save up no time.
+    job = start_job()
+    hold_replays(job)
+    train_rounds(job, 2)  # Fast steps save up no time.
+    (num_runs,) = job.verifier.num_runs
 
     assert job.wait_for_record() == after(SLOW_SECONDS)
     assert job.dropped == {FIRST}
     assert job.last_round.drops == (Reason(cause=Cause.TOO_SLOW),)
-    assert job.verifier.num_runs == [3]
+    assert job.verifier.num_runs == [num_runs + 1]
 
 
 def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) -> None:
@@ -123,17 +139,14 @@ def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seconds", "paid_steps"), [(ROUNDS.step_seconds, 4), (170, 1)])
-def test_delays_beyond_the_time_of_a_step_add_up(start_job: StartJob, seconds: int, paid_steps: int) -> None:
+def test_the_delays_of_delivered_rounds_do_not_add_up(start_job: StartJob) -> None:
     job = start_job()
-    for _ in range(4):
-        if job.wait_for_record(seconds) is None:
-            job.train()
-        if job.dropped:
-            break
+    for _ in range(3):
+        job.wait(SLOW_SECONDS - 50)
+        job.train()
 
-    assert job.paid_steps() == paid_steps
-    assert bool(job.dropped) == (paid_steps < 4)
+    assert job.paid_steps() == 3
+    assert not job.dropped
 
 
 @pytest.mark.parametrize(
@@ -143,8 +156,8 @@ def test_delays_beyond_the_time_of_a_step_add_up(start_job: StartJob, seconds: i
 def test_a_step_that_is_too_slow_at_the_verifier_too_ends_the_job_without_a_drop(
     start_job: StartJob, replay_seconds: int, audit_seconds: int, is_dropped: bool
 ) -> None:
-    job = start_job()
-    job.restart_verifier(audit_seconds=audit_seconds).stages[0].seconds_per_run = replay_seconds
+    job = start_job(rounds=replace(ROUNDS, audit_seconds=audit_seconds))
+    job.verifier.stages[0].seconds_per_run = replay_seconds
     job.train()
     job.wait_for_record()
 
@@ -166,9 +179,9 @@ def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_ever
 
 
 def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job: StartJob) -> None:
-    job = start_job(stages=3)
+    job = start_job(stages=2)
     job.train()
-    job.train(change=lambda message: message if message.worker == FIRST and message.kind == "tensor" else None)
+    play_first_stage(job)
     job.worker_states.clear()
     job.wait_for_record()
 
@@ -179,22 +192,22 @@ def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_contact", [False, True])
-def test_a_stage_that_is_silent_after_a_false_input_is_not_blamed(start_job: StartJob, is_in_contact: bool) -> None:
+def test_a_stage_that_is_silent_after_a_malformed_input_is_not_blamed(start_job: StartJob, is_in_contact: bool) -> None:
     job = start_job(stages=2)
     job.train()
-    job.train(lies={0: ("activation", scale(2))}, change=withhold(SECOND))
+    job.begin_pipeline().step(change=lambda _: None, put=lambda key, _: b"junk" if key.stage == 0 else None)
     if not is_in_contact:
         del job.worker_states[SECOND]
     job.wait_for_record()
     assert job.dropped == {FIRST}
-    assert job.reported == [FIRST]
-    assert job.paid_steps() == 0
 
     job.worker_states[SECOND] = "working"
-    job.claim(0)
-    job.settle()
-    job.train(change=withhold(SECOND))
-    assert job.wait_for_record() == after(SLOW_SECONDS)  # Its wait for the cheat is forgiven.
+    refill_slot(job)
+    play_first_stage(job)
+    job.wait(2)
+    (awaited,) = job.storage.statuses[job.party.key.address][0].awaited
+    assert awaited.worker == SECOND
+    assert awaited.seconds_left >= SLOW_SECONDS - 2  # Its wait for the cheat is forgiven.
 
 
 @pytest.mark.slow
@@ -250,20 +263,20 @@ def test_a_verifier_whose_uploads_are_refused_says_so_and_blames_nobody(start_jo
 @pytest.mark.slow
 def test_a_worker_is_not_blamed_for_a_checkpoint_that_it_could_not_rebuild(start_job: StartJob) -> None:
     job = start_job()
-    job.train(4)
-    job.train(4)
-    del job.storage.blobs[job.messages(UpdateMessage)[1].blob]
+    train_rounds(job, 2)
+    (merged,) = CheckpointManifest.from_bytes(job.storage.blobs[job.records[-2].checkpoint]).updates
+    del job.storage.blobs[merged]
 
     assert job.wait_for_record(SLOW_SECONDS + 100) is None
-    assert job.uploaded_steps == {8}
+    assert job.uploaded_steps == {2}
 
 
-@pytest.mark.parametrize(("steps", "is_burnt"), [(0, True), (1, False), (4, False)])
+@pytest.mark.parametrize(("steps", "is_burnt"), [(0, True), (1, False)])
 def test_an_outage_that_spares_the_verifier_costs_only_an_unpaid_worker_its_deposit(
     start_job: StartJob, steps: int, is_burnt: bool
 ) -> None:
     job = start_job()
-    job.train(steps)  # A single step has no record yet.
+    train_rounds(job, steps)
     del job.worker_states[FIRST]
     job.wait(85)
 
@@ -276,10 +289,10 @@ def test_an_outage_that_spares_the_verifier_costs_only_an_unpaid_worker_its_depo
 )
 def test_a_false_or_malformed_step_costs_a_paid_worker_its_deposit(start_job: StartJob, fault: Any) -> None:
     job = start_job(audit="all")
-    job.train(4)
+    job.train()
     job.train(**fault)
 
-    assert job.paid_steps() == 4
+    assert job.paid_steps() == 1
     assert job.records[-1].faulty == (FIRST,)
     assert job.chain.get_lease(JOB, FIRST).burnt
 
@@ -332,7 +345,7 @@ def test_data_that_the_coordinator_has_lost_is_restored_before_a_worker_is_blame
 
 
 def test_a_round_ends_by_time_with_the_steps_that_have_arrived(start_job: StartJob) -> None:
-    job = start_job(rounds=replace(ROUNDS, seconds=30))
+    job = start_job(local_steps=4, rounds=replace(ROUNDS, seconds=30))
     job.train(2)
 
     assert job.wait_for_record() == after(30)
@@ -346,10 +359,10 @@ def test_a_worker_that_leaves_and_finishes_its_round_is_paid_in_full(start_job: 
     job.train()
     job.leave()
     job.wait(100)
-    job.train(5)  # It has run ahead.
+    job.train()
     job.wait(300)
 
-    assert job.paid_steps() == 6
+    assert job.paid_steps() == 2
     assert job.dropped == set()
     assert job.records[-1].roster == (GAP,)
 
@@ -369,10 +382,10 @@ def test_a_worker_that_leaves_without_a_step_is_dropped_and_cannot_outwait_the_r
 
 
 def test_a_step_of_a_worker_that_has_left_can_end_the_round_by_time(start_job: StartJob) -> None:
-    job = start_job(rounds=replace(ROUNDS, seconds=5))
+    job = start_job(local_steps=4, rounds=replace(ROUNDS, seconds=5))
     job.leave()
     job.wait(10)
-    job.train()
+    job.train(1)
 
     assert job.paid_steps() == 1
     assert job.dropped == set()
@@ -382,8 +395,11 @@ def test_a_stage_is_not_blamed_for_silence_after_its_neighbour_has_left(start_jo
     job = start_job(stages=2)
     job.train()
     job.leave(SECOND)
+    job.wait(ROUNDS.step_seconds + CONTACT_SECONDS + 2)
+    successor = job.claim(1)
+    job.settle()
 
-    assert job.wait_for_record() == after(ROUNDS.step_seconds + CONTACT_SECONDS)
+    assert job.records[-1].roster == (FIRST, successor)
     assert job.dropped == set()
     assert job.paid_steps(SECOND) == 1
 
@@ -431,26 +447,25 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
 def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_grace_period(
     start_job: StartJob,
 ) -> None:
-    job = start_job(stages=2)
+    job = start_job(replicas=2, stages=2)
     job.chain.deployment.grace_period = 100
-    job.train(3)
+    job.train(replica=1)
     job.chain.close_job(JOB)
-    del job.worker_states[FIRST]
-    job.train(change=lambda message: message if message.worker == FIRST and message.kind == "tensor" else None)
+    job.begin_pipeline().step()
     job.wait(100)
 
-    assert job.paid_steps() == 3
+    assert job.records[-1].cursors == (0, 1)
     assert job.records[-1].last
     assert job.dropped == set()
 
 
-@pytest.mark.parametrize(("seconds", "paid_steps"), [(SLASHABLE_SECONDS // 2 - 1, 4), (SLASHABLE_SECONDS // 2, 0)])
+@pytest.mark.parametrize(("seconds", "paid_steps"), [(SLASHABLE_SECONDS // 2 - 1, 1), (SLASHABLE_SECONDS // 2, 0)])
 def test_steps_are_paid_only_while_there_is_time_to_slash_them(
     start_job: StartJob, seconds: int, paid_steps: int
 ) -> None:
     job = start_job(stages=2)
     job.leave(SECOND)
-    job.train(4, settle=False)
+    job.train(settle=False)
     job.clock.advance(seconds)
     job.settle()
 

@@ -35,12 +35,9 @@ from testbed.scripted_job import ROUNDS, ScriptedJob
 
 NUM_PARTS, JOBS_PER_PART = 10, 30
 NUM_ROUNDS = 3
-"""So many rounds can damage a job with local steps."""
+"""So many rounds can damage a job."""
 SHAPES: list[dict[str, Any]] = [
-    {},
-    {"stages": 2},
-    {"replicas": 2},
-    {"replicas": 2, "stages": 2},
+    *({"replicas": replicas, "stages": stages, "local_steps": 1} for replicas in (1, 2) for stages in (1, 2)),
     *({"replicas": 2, "local_steps": steps, "optimizer": name} for steps in (2, 3) for name in ("adamw", "muon")),
 ]
 SETTINGS: dict[str, list[Any]] = {
@@ -99,7 +96,7 @@ def make_start(random: Random, layout: StageLayout) -> Checkpoint:
 
 def post_unusual_job(random: Random, models: list[ModelSection], directory: Path) -> ScriptedJob:
     settings = random.choice(SHAPES) | {name: random.choice(values) for name, values in SETTINGS.items()}
-    stages, local_steps = settings.get("stages", 1), settings.get("local_steps", 1)
+    stages, local_steps = settings.get("stages", 1), settings["local_steps"]
     model = random.choice(models[1:])
     if stages > 1:
         settings["activation_bits"] = random.choice([None, 8, 4])
@@ -123,7 +120,10 @@ def train_honestly(random: Random, job: ScriptedJob) -> None:
     for _ in range(NUM_ROUNDS):
         num_records = len(job.records)
         for replica in job.snapshot.plan.replicas:
-            job.train(replica=replica.replica, local_steps=random.randint(1, replica.steps), settle=False)
+            if len(replica.members) > 1:
+                job.begin_pipeline(replica.replica).play()
+            else:
+                job.train(random.randint(1, replica.steps), replica=replica.replica, settle=False)
         job.settle()
         assert len(job.records) > num_records or job.wait_for_record(limit=10)
         assert job.findings == []

@@ -14,14 +14,12 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.step import compute_update
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason, RoundMessage, ValidationLossMessage
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.audit import audit_claim
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.replay import ReplicaClaim, replay_replica
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow
 
 SECOND = LeaseId(1, 1)
@@ -88,7 +86,7 @@ def test_a_job_whose_final_weights_diverge_is_not_complete_even_before_any_repla
     assert job.last_round.failure == DIVERGED
 
 
-def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
+def test_the_submitter_hears_that_the_evaluation_of_the_final_weights_diverges(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = start_job(steps=1, eval_sequences=2)
@@ -99,9 +97,12 @@ def test_the_submitter_hears_that_a_single_replicas_final_weights_diverge(
 
 
 def test_a_tensor_whose_replay_overflows_does_not_shield_its_pipeline(start_job: StartJob) -> None:
-    job = start_job(replicas=2, stages=2, steps=20, num_audits=100)
-    job.verifier.stages[0].lie = ("activation", overflow)
+    job = start_job(replicas=2, stages=2, local_steps=1, steps=20, num_audits=100)
+    job.verifier.replays.is_held = True
     job.train_round()
+    job.verifier.stages[0].lie = ("activation", overflow)
+    job.verifier.replays.run()
+    job.settle()
 
     assert FIRST in job.reported
 
@@ -110,12 +111,12 @@ def test_the_result_of_a_diverged_replay_depends_on_the_steps_before_the_overflo
     job = post_job(**LOCAL)
     [model], config = job.build_stages(), training_config(job.spec)
     weights, batch = model.initial_weights(0), train_batch(job.spec, job.corpus, 0, 0, steps=1)
-    claim = StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
+    claim = ReplicaClaim(class_id=job.id, weights=[weights], batch=batch, num_steps=1, steps={}, updates={})
     model.lie = ("gradient", overflow)
 
     # After one step, the learning rate shows only in the weights, which no message holds.
     configs = config, config, replace(config, learning_rate=0.1)
-    first, again, other = (audit_claim(model, claim, settings).result for settings in configs)
+    first, again, other = (replay_replica([model], claim, settings).false_outputs[0].result for settings in configs)
 
     assert first == again != other
 

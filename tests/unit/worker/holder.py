@@ -12,7 +12,7 @@ from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES, JobPolicy
+from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from testbed.in_memory import JOB
@@ -20,10 +20,7 @@ from testbed.scripted_job import FIRST, ScriptedJob, SteppedSession
 from worker.held_pay import HeldPayLog
 from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
-from worker.run import LeaseContext, RunEndedError
-from worker.solo import train_run
-from worker.state import StageState
-from worker.swarm import SwarmMember
+from worker.round import JobMember, LeaseContext, RoundEndedError
 
 
 def make_availability(participant: Participant) -> Availability:
@@ -38,13 +35,13 @@ def append_record(job: ScriptedJob, cursor: int, *, paid: int = 0, roster: tuple
 
 
 class Holder:
-    """Further arguments are those of `PayTracker`.
+    """The parts of the first lease.
 
     Attributes:
         verifier_state: The status that the verifier renews in each `update`, or None if it is away.
     """
 
-    def __init__(self, job: ScriptedJob, **pay: Any) -> None:
+    def __init__(self, job: ScriptedJob, *, min_hourly_pay: int = 0) -> None:
         self.job = job
         self.participant = participant = job.workers[FIRST]
         self.session = SteppedSession(participant, JOB, job.spec)
@@ -56,8 +53,7 @@ class Holder:
         self.find_other_work = Mock(return_value=None)
         self.verifier_state: Any = "working"
         lease = job.chain.get_lease(JOB, FIRST)
-        defaults = {"promised_seconds": None, "min_hourly_pay": 0, "speed": Mock(**{"learn.return_value": 1.0})}
-        self.pay = PayTracker(job.spec, lease, job.clock, price=job.chain.terms.price, **defaults | pay)
+        self.pay = PayTracker(job.spec, lease, job.clock, price=job.chain.terms.price, min_hourly_pay=min_hourly_pay)
         self.lease_manager = LeaseManager(
             participant,
             job.chain.get_job(),
@@ -74,17 +70,17 @@ class Holder:
     def holds_slot(self) -> bool:
         return FIRST in self.job.chain.get_job().holders
 
-    def update(self, seconds: float = 0, *, has_delivered: bool = True) -> bool:
+    def update(self, seconds: float = 0) -> bool:
         """Let time pass, and return whether the lease manager sees anything left to do."""
         self.job.clock.advance(seconds)
         if self.verifier_state is not None:
             send_status(self.job.party, JOB, "verifier", self.verifier_state)
         self.presence.renew()
         self.session.sync()
-        return self.lease_manager.update(self.session.snapshot, self.job.spec, self.pay, has_delivered=has_delivered)
+        return self.lease_manager.update(self.session.snapshot, self.job.spec, self.pay)
 
-    def train(self, on_wait: Callable[[], object], member: SwarmMember | None = None) -> None:
-        """Run the real training loop until its run ends. It calls `on_wait` whenever it has to wait."""
+    def train(self, on_wait: Callable[[], object], member: JobMember | None = None) -> None:
+        """Run the real round until it ends. It calls `on_wait` whenever it has to wait."""
 
         def wait() -> float:
             on_wait()
@@ -92,11 +88,8 @@ class Holder:
 
         self.session.on_wait = wait
         self.session.sync()
-        with suppress(RunEndedError):
-            if self.job.spec.round_kind.merges_updates:
-                (member or SwarmMember(self.make_context())).train_round(self.session.snapshot)
-            else:
-                train_run(self.make_context(), self.session.snapshot)
+        with suppress(RoundEndedError):
+            (member or JobMember(self.make_context())).train_round(self.session.snapshot)
         self.session.sync()
 
     def make_context(self) -> LeaseContext:
@@ -107,5 +100,4 @@ class Holder:
             pay_tracker=self.pay,
             trainer=self.stage,
             corpus=corpus,
-            state=StageState(self.session, self.stage, max_disk_bytes=DEFAULT_MAX_DISK_BYTES),
         )

@@ -1,4 +1,4 @@
-"""A worker follows its held pay, and knows which of its stake a swarm keeps reserved."""
+"""A worker follows its held pay, and knows which of its stake a job keeps reserved."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.protocol.held_pay import MAX_HELD_SECONDS, MAX_SOLO_HELD_SECONDS, OVERDUE_SECONDS
+from sentinel_market.protocol.held_pay import MAX_HELD_SECONDS, OVERDUE_SECONDS
 from sentinel_market.protocol.market import Work
 from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.amounts import brief_amount
@@ -16,7 +16,6 @@ from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, PRICE, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_service import make_worker, offer, read_reason
-from worker.held_pay import HeldPayLog
 from worker.service import _run_maintenance
 
 pytestmark = pytest.mark.usefixtures("toy_model")
@@ -54,13 +53,10 @@ def test_a_return_needs_no_second_stake_but_a_second_slot_and_a_burnt_deposit_do
     assert not would_claim(job)
 
 
-@pytest.mark.parametrize(("local_steps", "limit"), [(1, MAX_SOLO_HELD_SECONDS), (2, MAX_HELD_SECONDS)])
-def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(
-    start_job: StartJob, local_steps: int, limit: int
-) -> None:
-    holder = Holder(job := start_job(local_steps=local_steps))
+def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(start_job: StartJob) -> None:
+    holder = Holder(job := start_job())
     record_steps(job, 1)
-    for seconds in (limit, holder.participant.maintenance_seconds):
+    for seconds in (MAX_HELD_SECONDS, holder.participant.maintenance_seconds):
         assert holder.holds_slot
         record_steps(job, 1)
         holder.update(seconds)
@@ -70,31 +66,6 @@ def test_a_worker_stays_out_of_a_job_until_its_verifier_settles(
 
     release(job, 3)
     assert would_claim(job)
-
-
-def test_a_single_replicas_held_pay_is_logged_only_when_it_is_late(
-    start_job: StartJob, caplog: pytest.LogCaptureFixture
-) -> None:
-    job = start_job()
-    pay_log = HeldPayLog(job.workers[FIRST])
-    caplog.set_level(logging.INFO, "worker.held_pay")
-
-    def read_log() -> str:
-        caplog.clear()
-        pay_log.update(job.chain.get_job(), job.spec)
-        return caplog.text
-
-    record_steps(job, 3)
-    assert read_log() == ""
-    release(job, 3)
-    assert read_log() == ""
-
-    record_steps(job, 2)
-    job.clock.advance(MAX_HELD_SECONDS + 1)
-    assert "is late" in read_log()
-    release(job, 2)
-    assert f"{brief_amount(5 * PRICE)} released" in read_log()
-    assert read_log() == ""
 
 
 def test_pay_that_is_released_after_the_job_is_logged_and_withdrawn(

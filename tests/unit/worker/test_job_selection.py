@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import itertools
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
-from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.rates import step_price
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.utils.errors import ConfigError
-from testbed.models import make_job_spec
-from testbed.small_job import make_listing
+from testbed.machines import MACHINES
+from testbed.shapes import llama_spec
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIER, accepted_job, verifier_status
 from worker.job_selection import (
@@ -56,31 +55,31 @@ def test_a_deposit_above_that_of_the_network_is_refused() -> None:
         )
 
 
-@pytest.mark.parametrize(("is_default", "min_pay"), [(False, 10**12), (True, 4 * 10**11)])
-def test_a_job_whose_price_is_below_the_minimum_pay_is_refused(
-    lora: ModelSection, is_default: bool, min_pay: int
+@pytest.mark.parametrize(
+    ("changes", "transfer"),
+    [
+        ({}, None),
+        ({"max_bandwidth": 3 * 10**5}, "upload an update"),
+        ({"grace_period": 2}, "upload an update"),
+        ({"max_bandwidth": 3 * 10**6}, "catch up"),
+        ({"data_bytes": 10**10}, "catch up"),
+        ({"num_records": 1000}, "catch up"),
+    ],
+)
+def test_a_job_whose_bytes_do_not_pass_the_link_in_its_times_is_refused(
+    changes: dict[str, int], transfer: str | None
 ) -> None:
-    spec = make_job_spec(lora)
-    policy = JobPolicy(machine=make_listing(VERIFIER).machine, hourly_price=10**12, has_default_price=is_default)
+    case = {"max_bandwidth": 10**8, "grace_period": 1200, "data_bytes": 1, "num_records": 1} | changes
+    spec = llama_spec("8B", quantization="nf4", seq_len=512, steps=100_000, local_steps=8)
+    rounds = RoundsSection(steps=8, step_seconds=75, timeout_seconds=120, checkpoint_steps=100_000)
+    spec = replace(spec, rounds=rounds, data=replace(spec.data, size=case["data_bytes"]))
+    job = replace(accepted_job(), rounds=case["num_records"])
+    policy = JobPolicy(machine=MACHINES["24gb"], max_bandwidth=case["max_bandwidth"])
 
-    def check(price: int) -> int:
-        job = accepted_job()
-        job = replace(job, terms=replace(job.terms, price=price))
-        return require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
-
-    min_price = step_price(min_pay, worker_seconds(spec, policy.machine))
-    assert check(min_price) >= min_pay
-    with pytest.raises(ConfigError, match="--min-pay"):
-        check(min_price - 1)
-
-
-def test_a_swarm_whose_round_outlasts_the_grace_period_is_refused(lora: ModelSection) -> None:
-    spec, job = make_job_spec(lora, replicas=2), accepted_job(replicas=2)
-    spec = replace(spec, rounds=replace(spec.rounds, record_seconds=1000))
-    policy = JobPolicy(machine=make_listing(VERIFIER).machine)
-    require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
-    with pytest.raises(ConfigError, match="grace period"):
-        require_worthwhile(job, spec, policy, account="", grace_period=1000, max_deposit=job.terms.deposit)
+    with pytest.raises(ConfigError, match=transfer) if transfer else nullcontext():
+        require_worthwhile(
+            job, spec, policy, account="", grace_period=case["grace_period"], max_deposit=job.terms.deposit
+        )
 
 
 def test_work_that_can_start_comes_first_and_otherwise_all_workers_agree() -> None:
@@ -155,7 +154,7 @@ def test_a_worker_takes_the_emptiest_stage() -> None:
     assert [choose_slot(job, only_slot) for only_slot in (4, 0)] == [4, None]
 
 
-def test_a_swarm_below_its_minimum_stands_still_and_draws_no_worker_from_an_equal_one() -> None:
+def test_a_job_below_its_minimum_stands_still_and_draws_no_worker_from_an_equal_one() -> None:
     job = accepted_job([0, 9, 20], replicas=64)
     own = find_standstill(job, NO_PLAN, job.holders[LeaseId(9, 1)], (), min_replicas=8)
     assert own is not None

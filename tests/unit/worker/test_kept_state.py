@@ -18,13 +18,12 @@ from sentinel_market.node.catch_up import BlobMissingError
 from sentinel_market.node.kept_states import KeptStates
 from sentinel_market.protocol.costs.storage import count_catch_up_updates, worker_disk_bytes
 from sentinel_market.protocol.market import Job, RoundRecord
-from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.mapped import find_file
 from testbed.in_memory import CONTACT_SECONDS, JOB
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, SteppedSession
 from tests.unit.worker.holder import Holder
+from tests.unit.worker.test_round import finish_round, make_member, run_before
 from tests.unit.worker.test_service import make_worker
-from tests.unit.worker.test_swarm import finish_round, make_member, run_before
 from worker.state import StageState
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("toy_model")]
@@ -35,17 +34,17 @@ def read_manifest(job: ScriptedJob, index: int = -1) -> CheckpointManifest:
     return CheckpointManifest.from_bytes(job.storage.blobs[job.records[index].checkpoint])
 
 
-def start_process(job: ScriptedJob, max_disk_bytes: int = 10**9) -> StageState:
+def start_process(job: ScriptedJob) -> StageState:
     """Return the first worker's state in a new process, which has nothing but the disk."""
     session = SteppedSession(job.workers[FIRST], JOB, job.spec)
-    return StageState(session, job.build_stages()[0], max_disk_bytes=max_disk_bytes)
+    return StageState(session, job.build_stages()[0])
 
 
-def catch_up(job: ScriptedJob, state: StageState | None = None) -> set[str]:
+def catch_up(job: ScriptedJob) -> set[str]:
     """Check that the worker reaches the newest record, and return the tensors' blobs that it has downloaded."""
     coordinator = job.workers[FIRST].coordinator
     with patch.object(coordinator, "get_blob", wraps=coordinator.get_blob) as get_blob:
-        result = (state or start_process(job)).catch_up(job.chain.get_job(), wait=Mock(), after_step=Mock())
+        result = start_process(job).catch_up(job.chain.get_job(), wait=Mock(), after_step=Mock())
     assert result.digest() == read_manifest(job).stages[0]
     return {call.args[1] for call in get_blob.call_args_list} - {record.checkpoint for record in job.records}
 
@@ -67,10 +66,7 @@ def test_a_new_process_fetches_only_the_merged_updates_that_it_lacks(start_job: 
     assert catch_up(job) == set()
     job.train_round()
     job.train_round()
-    process = start_process(job)
-    assert catch_up(job, process) == {*read_manifest(job, -2).updates, *read_manifest(job).updates}
-    if local_steps == 1:  # A state in memory is not written after every update.
-        process.close()
+    assert catch_up(job) == {*read_manifest(job, -2).updates, *read_manifest(job).updates}
     assert catch_up(job) == set()
     assert len({path.parent for path in list_files(job)}) == 1
 
@@ -100,7 +96,7 @@ def test_a_damaged_state_is_fetched_again(start_job: StartJob, damage: str, roun
     assert catch_up(job) == set()
 
 
-def test_keeping_a_state_of_local_steps_copies_no_vector(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keeping_a_state_copies_no_vector(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_with_kept_state(start_job)
     job.train_round()
     monkeypatch.setenv("XDG_CACHE_HOME", str(job.workers[FIRST].directory))
@@ -115,44 +111,20 @@ def test_keeping_a_state_of_local_steps_copies_no_vector(start_job: StartJob, mo
 def test_a_state_that_does_not_fit_is_not_kept(start_job: StartJob) -> None:
     job = start_job(replicas=2, rounds=UPLOADING)
     job.train_round()
-    catch_up(job, start_process(job, max_disk_bytes=worker_disk_bytes(job.spec)))
-    assert list_files(job) == []
-
     with patch("sentinel_market.node.kept_states.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)):
         catch_up(job)
     assert list_files(job) == []
 
 
-def test_a_single_replica_goes_on_from_the_middle_of_a_round(start_job: StartJob) -> None:
-    job = start_job(rounds=UPLOADING)
-    holder = Holder(job)
-    run_before(holder.stage, "compute_gradient", lambda: holder.pay.num_steps == 2 and holder.abandoning.set())
-    holder.train(pytest.fail)
-    holder = Holder(job)
-    run_before(holder.stage, "compute_gradient", holder.abandoning.set)
-    with patch.object(KeptStates, "write"), patch.object(KeptStates, "delete"):  # This process is killed.
-        holder.train(pytest.fail)
-    job.settle()
-
-    assert catch_up(job) == {job.messages(UpdateMessage)[3].blob}
-
-
-def test_a_state_ahead_of_the_records_does_not_replace_the_recorded_one(tmp_path: Path) -> None:
-    kept = KeptStates(tmp_path)
-    for steps in (2, 4, 9):
-        kept.write(JOB, 0, steps, parts=[b"state"], recorded_steps=4)
-    assert [kept.find_steps(JOB, 0, recorded_steps=steps) for steps in (3, 8, 9)] == [None, 4, 9]
-
-
 @pytest.mark.parametrize("has_checkpoint", [True, False])
-def test_a_job_that_continues_a_swarm_needs_only_its_last_update(start_job: StartJob, has_checkpoint: bool) -> None:
+def test_a_job_that_continues_another_needs_only_its_last_update(start_job: StartJob, has_checkpoint: bool) -> None:
     job = start_with_kept_state(start_job)
     job.train_round()
     manifest = read_manifest(job)
     later = replace(job.chain.get_job(), id="e" * 64)
     spec = replace(job.spec, start=StartSection(checkpoint=job.records[-1].checkpoint))
     session = SimpleNamespace(participant=job.workers[FIRST], job_id=later.id, spec=spec, snapshot=job.snapshot)
-    state = StageState(session, job.build_stages()[0], max_disk_bytes=10**9)
+    state = StageState(session, job.build_stages()[0])
     records = job.records
 
     def iter_records(asked: Job) -> Iterator[RoundRecord]:
@@ -175,10 +147,10 @@ def test_a_job_that_continues_a_swarm_needs_only_its_last_update(start_job: Star
 def test_the_oldest_states_of_other_jobs_make_room(tmp_path: Path, *, free: int, max_bytes: int, left: str) -> None:
     kept = KeptStates(tmp_path)
     for age, job_id in enumerate(letter * 64 for letter in "abc"):
-        kept.write(job_id, 0, 1, parts=[bytes(10)], recorded_steps=1)
+        kept.write(job_id, 0, 1, parts=[bytes(10)])
         os.utime(kept.folder / job_id, (age, age))
     with patch("shutil.disk_usage", return_value=SimpleNamespace(free=free)):
-        assert kept.make_room("a" * 64, 20, max_bytes=max_bytes) == (max_bytes >= 20)
+        kept.make_room("a" * 64, 20, max_bytes=max_bytes)
     assert kept.list_jobs() == [letter * 64 for letter in left]
 
 
@@ -195,7 +167,7 @@ def test_a_worker_without_a_slot_deletes_only_old_states(post_job: StartJob) -> 
     participant = post_job().add_participant()
     kept = KeptStates(participant.directory)
     for job_id in ("0" * 64, JOB):
-        kept.write(job_id, 0, 1, parts=[b"state"], recorded_steps=1)
+        kept.write(job_id, 0, 1, parts=[b"state"])
     os.utime(kept.folder / ("0" * 64), (0, 0))
     make_worker(participant).resume_slots()
     assert kept.list_jobs() == [JOB]

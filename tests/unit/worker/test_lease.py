@@ -7,16 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.protocol.rounds import max_record_seconds, max_stall_seconds
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError, StoppedError
-from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from testbed.in_memory import CONTACT_SECONDS, GRACE_SECONDS, JOB, MIN_HOLD_SECONDS
 from testbed.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
 from worker.lease import JobIdleError
 from worker.pay_tracker import JobNotWorthwhileError
 
-DROP_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
+DROP_SECONDS = ROUNDS.steps * ROUNDS.step_seconds + ROUNDS.timeout_seconds
 
 
 def hold_one_of_two_stages(post_job: StartJob) -> Holder:
@@ -44,7 +44,7 @@ def test_a_worker_that_is_stopped_waits_for_the_hold_and_owes_its_round(start_jo
     assert holder.update(1)
     assert not holder.holds_slot
     assert holder.update()
-    assert holder.lease_manager.last_cursor == 8 + ROUNDS.steps
+    assert holder.lease_manager.last_round.cursor == 8
 
     append_record(job, 12, paid=4)
     assert not holder.update()
@@ -62,23 +62,11 @@ def test_a_worker_that_is_stopped_says_what_it_waits_for(
     assert cause in caplog.text
 
 
-def test_a_worker_that_is_stopped_stays_until_its_first_step_has_arrived_or_would_be_too_late(
-    start_job: StartJob,
-) -> None:
-    holder = Holder(start_job())
-    holder.participant.stopping.set()
-    holder.update(DROP_SECONDS - 1, has_delivered=False)
-    assert holder.holds_slot
-
-    holder.update(1, has_delivered=False)
-    assert not holder.holds_slot
-
-
 def test_a_worker_that_has_left_does_not_wait_for_ever_for_its_neighbours(start_job: StartJob) -> None:
     holder = Holder(start_job(stages=2))
     holder.lease_manager.leave(JobNotWorthwhileError("first"))
     holder.lease_manager.leave(StoppedError("second"))
-    holder.update(MIN_HOLD_SECONDS, has_delivered=False)
+    holder.update(MIN_HOLD_SECONDS)
 
     assert holder.update()
     assert holder.update(2 * DROP_SECONDS - 1)
@@ -86,11 +74,12 @@ def test_a_worker_that_has_left_does_not_wait_for_ever_for_its_neighbours(start_
     assert str(holder.lease_manager.reason) == "first"
 
 
-@pytest.mark.parametrize("end", ["closed", "dropped", "abandoned", "another key"])
+@pytest.mark.parametrize("end", ["ended", "dropped", "abandoned", "another key"])
 def test_nothing_is_left_to_do_in_a_slot_that_has_ended(start_job: StartJob, end: str) -> None:
     holder = Holder(job := start_job())
-    if end == "closed":
+    if end == "ended":
         job.chain.close_job(JOB)
+        job.clock.advance(GRACE_SECONDS)
     elif end == "dropped":
         job.chain.append(replace(job.records[-1], parent=job.snapshot.plan.parent, dropped=(FIRST,)))
     elif end == "abandoned":
@@ -158,7 +147,7 @@ def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifier_returns(start_
 def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifier_nor_the_pay(
     start_job: StartJob,
 ) -> None:
-    holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
+    holder = Holder(job := start_job(), min_hourly_pay=1000 * PRICE)
     job.storage.is_down = True
     for _ in range(3):
         holder.update(1000)
@@ -174,12 +163,12 @@ def test_records_without_steps_do_not_hide_a_stall(start_job: StartJob, caplog: 
     for number in range(MAX_IDLE_RECORDS + 4):
         assert number > MAX_IDLE_RECORDS or "stalled" not in caplog.text
         append_record(job, 0)
-        holder.update(230)
+        holder.update(max_record_seconds(job.spec, CONTACT_SECONDS) // 3 + 1)
     assert "is stalled" in caplog.text
 
 
 def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
-    holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
+    holder = Holder(job := start_job(), min_hourly_pay=1000 * PRICE)
     holder.verifier_state = "queued"
 
     assert holder.update(2 * max_stall_seconds(job.spec))
@@ -205,7 +194,7 @@ def test_a_worker_logs_a_stall_and_its_end(start_job: StartJob, caplog: pytest.L
     holder = Holder(job := start_job())
     caplog.set_level("INFO")
     holder.update()
-    holder.update(job.spec.rounds.steps * job.spec.rounds.step_seconds)
+    holder.update(max_record_seconds(job.spec, CONTACT_SECONDS) - 1)
     assert "stalled" not in caplog.text
 
     job.storage.is_down = cause == "no coordinator"
@@ -225,7 +214,7 @@ def test_a_worker_logs_a_stall_and_its_end(start_job: StartJob, caplog: pytest.L
 
 
 @pytest.mark.usefixtures("toy_model")
-def test_a_worker_stays_while_its_swarm_lacks_an_eighth_and_while_the_newcomer_qualifies(post_job: StartJob) -> None:
+def test_a_worker_stays_while_its_job_lacks_an_eighth_and_while_the_newcomer_qualifies(post_job: StartJob) -> None:
     job = post_job(replicas=9, local_steps=2, rounds=replace(ROUNDS, seconds=1000))
     job.accept()
     job.claim(0)

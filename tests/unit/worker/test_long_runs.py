@@ -12,21 +12,15 @@ import pytest
 from sentinel_market.coordinator.page.views.market import build_listing_view
 from sentinel_market.network.retry import SkippedJobs
 from sentinel_market.node.discovery import ListingHeartbeat
-from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import JobUnavailableError, TransactionRejectedError
 from testbed.in_memory import CONTACT_SECONDS, JOB, ManualClock
 from testbed.scripted_job import FIRST, PRICE, ROUNDS, StartJob
-from tests.unit.worker.holder import Holder, append_record
-from tests.unit.worker.test_pay import add_steps
+from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_service import CPU, ReturningWorker, drop_as_laggard, make_worker, offer, read_reason
-from worker.speed import DeliveredSpeed
-
-HOURLY = 10**6
 
 
 def read_listing(heartbeat: ListingHeartbeat) -> Listing:
@@ -34,58 +28,25 @@ def read_listing(heartbeat: ListingHeartbeat) -> Listing:
     return Listing.from_bytes(heartbeat._build_listing(heartbeat.policy.machine).to_bytes())
 
 
-@pytest.mark.usefixtures("toy_model")
-@pytest.mark.parametrize("has_default_price", [True, False])
-def test_a_throttled_worker_lists_and_logs_the_speed_that_it_delivers(
-    start_job: StartJob, caplog: pytest.LogCaptureFixture, has_default_price: bool
-) -> None:
-    job = start_job(steps=100)
-    caplog.set_level(logging.INFO, "worker.pay_tracker")
-    policy = JobPolicy(machine=CPU, hourly_price=HOURLY, has_default_price=has_default_price)
-    heartbeat = ListingHeartbeat(job.workers[FIRST], "worker", policy)
-    speed = DeliveredSpeed(policy, heartbeat)
-    holder = Holder(job, promised_seconds=worker_seconds(job.spec, CPU), speed=speed)
-
-    def train(*seconds: float) -> Listing:
-        for duration in seconds:
-            cursor = job.chain.get_job().recorded_steps
-            add_steps(holder, range(cursor, cursor + 1), duration)
-            append_record(job, cursor + 1, paid=1)
-            holder.update(60)
-        return read_listing(heartbeat)
-
-    assert train(20).machine == CPU  # A first step is often slow.
-    listing = train(20, 20, 20)
-    assert "benchmark" in caplog.text
-    assert listing.machine.fp32_flops == pytest.approx(CPU.fp32_flops / speed.slowdown, rel=1e-3)
-    assert speed.slowdown > 50
-    assert listing.has_default_price == has_default_price
-    assert listing.hourly_price == (int(HOURLY / speed.slowdown) if has_default_price else HOURLY)
-    expected = show_amount(hourly_price(PRICE, 20))
-    assert f"(expected: {expected})" in caplog.messages[-1]
-
-    assert train(0.01, 0.01, 0.01).machine == CPU
-    assert train(0.01, 0.01, 50).machine == CPU  # One step that a sleep has interrupted does not count.
-
-
-@pytest.mark.parametrize("has_default_price", [True, False])
-def test_a_slow_worker_keeps_to_its_owners_price_and_claims_again_once_it_is_fast(
-    post_job: StartJob, has_default_price: bool
+@pytest.mark.parametrize(("has_default_price", "max_seconds"), [(False, 10), (True, 25)])
+def test_a_worker_that_is_too_slow_for_its_price_claims_no_slot_until_it_is_fast(
+    post_job: StartJob, has_default_price: bool, max_seconds: int
 ) -> None:
     job = post_job()
     participant = job.add_participant()
-    price = hourly_price(PRICE, worker_seconds(job.spec, CPU)) // 2
-    returning = ReturningWorker(job, participant, machine=CPU, hourly_price=price, has_default_price=has_default_price)
-    returning.worker._speed.learn(job.spec, 40)
-    returning.step_seconds = 90
+    before = job.chain.get_account(participant.account)
+    returning = ReturningWorker(job, participant, hourly_price=360 * PRICE, has_default_price=has_default_price)
+    returning.step_seconds = max_seconds + 1
 
-    assert returning.claims_after(0) == has_default_price
-    if has_default_price:
-        return
-    assert "at the present speed" in read_reason(job, participant)
-    returning.step_seconds = 0
-    assert returning.claims_after(60)
-    assert returning.worker._speed.slowdown == 1
+    assert not returning.claims_after(0)
+    assert job.chain.get_job().slots[0].newest is None
+    assert job.chain.get_account(participant.account) == before
+    rates = [show_amount(3600 * PRICE // seconds) for seconds in (max_seconds + 1, max_seconds)]
+    assert read_reason(job, participant) == "it pays this machine {} an hour, and --min-pay needs {}".format(*rates)
+
+    returning.step_seconds = max_seconds
+    assert not returning.claims_after(59)
+    assert returning.claims_after(1)
 
 
 def test_an_idle_worker_lists_why_it_skips_the_open_jobs(post_job: StartJob) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,18 +14,14 @@ import pytest
 from sentinel_market.cli.membership.control import save_options
 from sentinel_market.cli.membership.roles import RoleOptions, measure_job_policy
 from sentinel_market.network.keys import Keystore
-from sentinel_market.node.estimates.machines import is_fast_enough
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.node.pause import PauseSwitch
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.utils import throttle
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.settings import Settings
 from testbed.machines import MACHINES
-from testbed.shapes import llama_spec
 from testbed.small_job import make_listing
 from tests.support.command_line import CommandLine
 
@@ -67,21 +62,6 @@ def test_an_unsafe_name_is_refused_by_both_sides(name: str) -> None:
         make_options(display_name=name)
     with pytest.raises(MalformedError):
         Listing.from_bytes(make_listing("0x" + "1" * 40).model_copy(update={"name": name}).to_bytes())
-
-
-@pytest.mark.slow
-def test_a_worker_skips_a_job_that_its_bandwidth_limit_cannot_follow() -> None:
-    rounds = RoundsSection(steps=8, step_seconds=600, timeout_seconds=120, checkpoint_steps=10)
-    spec = replace(llama_spec("8B", quantization="nf4", seq_len=512, steps=1000), rounds=rounds)
-
-    def accepts(mbps: int, data_bytes: int = 1) -> bool:
-        machine = JobPolicy(machine=MACHINES["24gb"], max_bandwidth=mbps * 10**6).machine
-        assert machine is not None
-        return is_fast_enough(replace(spec, data=replace(spec.data, size=data_bytes)), machine)
-
-    assert accepts(100)
-    assert not accepts(10)
-    assert not accepts(100, data_bytes=10**10)
 
 
 def test_a_throttle_saves_up_little_while_it_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:

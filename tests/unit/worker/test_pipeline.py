@@ -1,4 +1,4 @@
-"""The first stage of a pipeline with local steps, beside a scripted last stage and a verifier's loop."""
+"""The first stage of a pipeline, beside a scripted last stage and a verifier's loop."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from sentinel_market.protocol.relay import TensorKey
 from sentinel_market.protocol.settlement import StepTotals
 from testbed.in_memory import JOB
 from testbed.models import load_test_model
-from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob
+from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, scale
 from tests.support.quantized import write_wide_model
 from tests.unit.verifier.pay import read_pay
 from tests.unit.worker.holder import Holder
-from tests.unit.worker.test_swarm import make_member, run_before
+from tests.unit.worker.test_round import make_member, run_before
 
 pytestmark = pytest.mark.slow
 
@@ -190,3 +190,39 @@ def test_nan_stops_the_replica_and_the_earlier_steps_are_delivered(lora: ModelSe
 
     assert [message.has_diverged for message in job.messages(StopMessage)] == [True]
     assert_released(job, 2)
+
+
+def train_until(holder: Holder, condition: Callable[[], object]) -> None:
+    holder.train(lambda: holder.abandoning.set() if condition() else time.sleep(0.01), make_member(holder))
+
+
+def test_a_malformed_tensor_counts_as_one_that_never_arrives(
+    lora: ModelSection, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start(lora, tmp_path)
+    job.begin_pipeline().step(change=lambda _: None, put=lambda key, _: b"junk" if key.stage == 1 else None)
+    train_until(hold(job), lambda: "malformed tensor" in caplog.text)
+
+    assert not job.messages(LocalStepMessage)
+
+
+def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(lora: ModelSection, tmp_path: Path) -> None:
+    """Otherwise a hostile verifier could change the checkpoint, and get a false step from an honest worker."""
+    job, true_messages = start(lora, tmp_path), []
+    job.begin_pipeline().step(change=true_messages.append, put=lambda *_: None)
+    job.begin_pipeline(lies={0: ("activation", scale(2))}).step(change=lambda _: None)
+    train_until(hold(job), lambda: job.messages(LocalStepMessage))
+
+    (message,) = job.messages(LocalStepMessage)
+    assert message.sent == next(true.sent for true in true_messages if true.worker == FIRST)
+
+
+def test_the_stated_compute_time_leaves_out_the_wait_for_another_stage(lora: ModelSection, tmp_path: Path) -> None:
+    job = start(lora, tmp_path, local_steps=1)
+    holder, last = hold(job), LastStage(job)
+    run_before(last.pipeline, "step", lambda: job.clock.advance(7))
+    run_before(holder.stage, "step_locally", lambda: job.clock.advance(2))
+    holder.train(last.move, make_member(holder))
+
+    assert job.messages(UpdateMessage)[0].compute_ms == 2000
+    assert_released(job, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -10,7 +11,6 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
@@ -26,10 +26,12 @@ from sentinel_market.utils.errors import (
     ProcessFailedError,
     TransactionRejectedError,
 )
+from sentinel_market.verification.evidence import encode_evidence
+from sentinel_market.verification.qualifying import compute_qualifying_claim
 from sentinel_market.verification.strikes import Outlier, StrikeCheck
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, ManualClock, MemoryChain
 from testbed.machines import MACHINES
-from testbed.models import cpu_class, make_job_spec
+from testbed.models import chats, cpu_class, make_job_spec
 from testbed.scripted_job import (
     FIRST,
     PRICE,
@@ -42,13 +44,13 @@ from testbed.scripted_job import (
 )
 from tests.unit.verifier import test_pipelines
 from tests.unit.worker.holder import append_record, make_availability
-from tests.unit.worker.test_swarm import finish_round, run_before
+from tests.unit.worker.test_round import finish_round, run_before
 from worker.job_selection import MAX_LOSSES
 from worker.lease import LeaseManager
-from worker.pay_tracker import JobNotWorthwhileError, StepId
-from worker.run import LeaseContext, RunEndedError
+from worker.pay_tracker import JobNotWorthwhileError
+from worker.round import JobMember, RoundEndedError
 from worker.service import Worker, WorkerOptions
-from worker.trainer import StageTrainer, require_timely_step
+from worker.trainer import StageTrainer, require_paying_step
 
 CPU = MACHINES["cpu"].model_copy(update={"classes": (cpu_class(),)})
 
@@ -74,9 +76,8 @@ def read_reason(job: ScriptedJob, participant: Participant) -> str | None:
 @pytest.mark.parametrize(
     ("terms", "policy", "reason"),
     [
-        ({}, {"hourly_price": 10**18}, "below --min-pay"),
         ({}, {"max_stake": 100 * PRICE - 1}, "above --max-stake"),
-        ({}, {"machine": CPU.model_copy(update={"uplink": 10})}, "to compute and upload a step"),
+        ({}, {"machine": CPU.model_copy(update={"uplink": 10})}, "too slow to upload an update"),
         ({}, {"machine": CPU.model_copy(update={"classes": (replace(cpu_class(), id=JOB),)})}, "compute class"),
         ({"deposit": 100 * PRICE}, {}, "deposit"),
         ({"stake": 100 * PRICE + 1}, {}, "this worker lacks"),
@@ -103,7 +104,7 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifier_is_in_contact(p
     offer(job, allowed_workers=(participant.account,))
     job.clock.advance(CONTACT_SECONDS)
     (candidate,) = worker._search.find_candidates([JOB])
-    assert candidate.opening.hourly_pay == hourly_price(PRICE, worker_seconds(job.spec, CPU))
+    assert candidate.opening.hourly_pay == hourly_price(job.spec.usual_update_steps * PRICE, ROUNDS.seconds)
     job.clock.advance(1)
     assert not worker._search.find_candidates([JOB])
     assert "verifier is out of contact" in read_reason(job, participant)
@@ -115,19 +116,24 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifier_is_in_contact(p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("honest_steps", [0, 1])
+@pytest.mark.parametrize("is_qualifying", [True, False])
 def test_a_worker_never_returns_after_a_refused_step(
-    start_job: StartJob, caplog: pytest.LogCaptureFixture, honest_steps: int
+    post_job: StartJob, caplog: pytest.LogCaptureFixture, is_qualifying: bool
 ) -> None:
-    job = start_job(audit="all")
-    job.train(honest_steps)
-    job.train(lies=SMALL_LIE)
+    job = post_job(audit="all")
+    job.accept()
+    job.qualify(job.claim(qualifies=False), SMALL_LIE[0] if is_qualifying else None)
+    job.restart_verifier()
+    job.settle()
+    if not is_qualifying:
+        job.train(lies=SMALL_LIE)
 
-    with pytest.raises(ConfigError, match=f"dropped, because its step {honest_steps + 1} failed the audit"):
+    reason = SENTENCES[Cause.QUALIFYING_STEP] if is_qualifying else "its update failed the audit"
+    with pytest.raises(ConfigError, match=f"dropped, because {reason}"):
         make_worker(job.workers[FIRST])._history.explain_end(
             job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor."
         )
-    assert ("Run doctor." in caplog.messages) == (honest_steps == 0)
+    assert ("Run doctor." in caplog.messages) == is_qualifying
 
 
 @pytest.mark.slow
@@ -164,7 +170,7 @@ def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undo
 def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     start_job: StartJob, caplog: pytest.LogCaptureFixture
 ) -> None:
-    job = start_job()
+    job = start_job(rounds=replace(ROUNDS, seconds=CONTACT_SECONDS))
     job.chain.terms = replace(job.chain.terms, deposit=2 * PRICE)
     participant, lease = job.workers[FIRST], FIRST
     worker = make_worker(participant)
@@ -175,12 +181,15 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
 
     def drop_and_explain(steps: int) -> None:
         nonlocal lease
-        job.train(steps)
+        if steps:
+            job.train(steps)
         job.worker_states.clear()
-        job.wait_for_record()
+        while lease not in job.dropped:
+            assert job.wait_for_record()
         worker._history.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")
         lease = job.claim(0, participant)
-        job.settle()
+        while not job.snapshot.plan.replicas:
+            assert job.wait_for_record()
 
     for _ in range(MAX_LOSSES):
         drop_and_explain(1)
@@ -193,7 +202,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
         drop_and_explain(0)
 
     lease = job.claim(0, participant)
-    job.settle()
+    job.wait_for_record()
     drop_and_explain(1)  # A paid lease is not held against the job, whatever came before.
 
 
@@ -251,15 +260,15 @@ def test_a_worker_stays_away_from_a_job_that_pays_few_of_its_steps_and_drops_it(
     worker._search.open_jobs.job_ids.return_value = [JOB]
     offer(job)
 
-    def train(context: LeaseContext, _snapshot: object) -> None:
+    def train(member: JobMember, _snapshot: object) -> None:
+        context = member._context
         lease, cursor = context.lease_manager.lease.id, job.chain.get_job().recorded_steps
-        for step in range(16):
-            context.pay_tracker.add_step(StepId(JOB, cursor + step), 1.0)
+        context.pay_tracker.add_update(JOB, num_steps=16, seconds=16.0)
         work = (Work(**vars(lease), steps=paid, newest_update=JOB),)
         record = replace(job.records[-1], parent=job.chain.get_job().newest_record, cursors=(cursor + paid,))
         job.chain.append(replace(record, work=work, roster=(GAP,), dropped=(lease,)))
         context.session.sync()
-        raise RunEndedError
+        raise RoundEndedError
 
     def claim_slot(*args: Any) -> LeaseId:
         lease = MemoryChain.claim_slot(job.chain, *args)
@@ -269,8 +278,8 @@ def test_a_worker_stays_away_from_a_job_that_pays_few_of_its_steps_and_drops_it(
 
     job.chain.claim_slot = claim_slot
     monkeypatch.setattr(worker, "_prepare_trainer", Mock(return_value=Mock(stage=0)))
-    monkeypatch.setattr("worker.service.require_timely_step", Mock())
-    monkeypatch.setattr("worker.loop.train_run", train)
+    monkeypatch.setattr("worker.service.require_paying_step", Mock())
+    monkeypatch.setattr("worker.round.JobMember.train_round", train)
     monkeypatch.setattr(SteppedSession, "__enter__", lambda session: session)
     monkeypatch.setattr("worker.service.JobSession", SteppedSession)
 
@@ -289,10 +298,10 @@ class ReturningWorker:
     def __init__(self, job: ScriptedJob, participant: Participant, **policy: Any) -> None:
         self.step_seconds = 0.0
         self.reason: Exception | None = None
-        self.worker = worker = make_worker(participant, **{"machine": None} | policy)
+        self.worker = worker = make_worker(participant, **policy)
         self._job = job
         stage = job.build_stages()[0]
-        run_before(stage, "load_weights", lambda: job.clock.advance(self.step_seconds))
+        run_before(stage, "step_locally", lambda: job.clock.advance(self.step_seconds))
         worker._search.open_jobs.job_ids.return_value = [JOB]
         worker._prepare_trainer = Mock(return_value=stage)
         worker._work_and_leave = self._leave
@@ -311,7 +320,7 @@ class ReturningWorker:
 
 
 def drop_as_laggard(job: ScriptedJob) -> ReturningWorker:
-    """Let the first worker miss the rounds of a swarm until it is dropped, and then find that out."""
+    """Let the first worker miss rounds until it is dropped, and then find that out."""
     returning = ReturningWorker(job, job.workers[FIRST])
     lease = job.chain.get_lease(JOB, FIRST)
     job.train_round()
@@ -367,21 +376,17 @@ def test_a_worker_tries_a_job_again_whose_process_has_failed(
     assert returning.claims_after(1)
 
 
-@pytest.mark.parametrize(
-    ("settings", "limit"),
-    [({}, 100), ({"replicas": 2}, 1800), ({"replicas": 2, "local_steps": 100, "steps": 1000}, 180)],
-    ids=["single replica", "synchronous", "local steps"],
-)
-def test_a_step_is_timed_against_the_limit_of_its_kind_of_job(post_job: StartJob, settings: Any, limit: int) -> None:
-    job = post_job(rounds=replace(ROUNDS, steps=50 if "local_steps" in settings else 1), batch_size=4, **settings)
+@pytest.mark.parametrize(("round_seconds", "limit"), [(900, 100), (100, 20)], ids=["timeout", "laggard"])
+def test_a_step_is_timed_against_the_limits_of_its_job(post_job: StartJob, round_seconds: int, limit: int) -> None:
+    job = post_job(rounds=replace(ROUNDS, steps=50, seconds=round_seconds), batch_size=4, local_steps=100, steps=1000)
     (stage,) = job.build_stages()
     run_before(stage, "run_microbatches", lambda: job.clock.advance(seconds / 2))  # A step has two microbatches.
 
     seconds = limit
-    require_timely_step(stage, job.spec, job.clock)
+    require_paying_step(stage, job.spec, JobPolicy(), job.clock, price=PRICE)
     seconds = limit + 1
-    with pytest.raises(JobUnavailableError):
-        require_timely_step(stage, job.spec, job.clock)
+    with pytest.raises(JobUnavailableError, match="the job allows"):
+        require_paying_step(stage, job.spec, JobPolicy(), job.clock, price=PRICE)
 
 
 @pytest.mark.parametrize("microbatch_size", [3, 64])
@@ -393,13 +398,29 @@ def test_a_step_is_timed_for_its_own_rows(post_job: StartJob, microbatch_size: i
         job.clock.advance(len(microbatches[0].tokens) * job.spec.rounds.step_seconds / 5)
         return []
 
-    stage.run_microbatches = take_time
-    require_timely_step(stage, job.spec, job.clock)
+    stage.run_microbatches, stage.step_locally = take_time, Mock()
+    require_paying_step(stage, job.spec, JobPolicy(), job.clock, price=PRICE)
 
 
-def test_each_kind_of_stage_can_time_a_whole_step(lora: ModelSection) -> None:
-    spec = make_job_spec(lora, batch_size=16, microbatch_size=8, stages=2)
+@pytest.mark.parametrize(("microbatch_seconds", "num_timed"), [(1, 1), (60, 1 + 2)])
+def test_a_large_step_is_timed_only_until_the_answer_is_clear_and_without_its_warm_up(
+    post_job: StartJob, microbatch_seconds: int, num_timed: int
+) -> None:
+    job = post_job(batch_size=32, microbatch_size=1)
+    (stage,) = job.build_stages()
+    durations = iter([1000] + num_timed * [microbatch_seconds])
+    run_before(stage, "run_microbatches", lambda: job.clock.advance(next(durations)))
+
+    with pytest.raises(JobUnavailableError, match="1,920") if microbatch_seconds > 1 else nullcontext():
+        require_paying_step(stage, job.spec, JobPolicy(), job.clock, price=PRICE)
+    assert not list(durations)
+
+
+def test_each_kind_of_stage_can_time_a_step_which_changes_no_later_step(lora: ModelSection) -> None:
+    spec = make_job_spec(lora, batch_size=16, microbatch_size=8, stages=2, local_steps=2)
+    corpus = chats()
     for index in range(spec.parallelism.stages):
-        stage = LocalStage(spec, index)
-        require_timely_step(stage, spec, ManualClock())
-        assert stage.accumulated_gradient().any()
+        timed, fresh = LocalStage(spec, index), LocalStage(spec, index)
+        require_paying_step(timed, spec, JobPolicy(), ManualClock(), price=PRICE)
+        claims = [compute_qualifying_claim(stage, spec, corpus) for stage in (timed, fresh)]
+        assert encode_evidence(claims[0]) == encode_evidence(claims[1])

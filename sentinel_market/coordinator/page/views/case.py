@@ -132,7 +132,7 @@ def build_case_view(
 
 
 def build_ema_view(history: EmaHistory, num_replicas: int) -> EmaView:
-    """Return the data for a plot, with steps that count from 1. A swarm's round is plotted at its first step."""
+    """Return the data for a plot, with steps that count from 1. A round is plotted at its first step."""
     points = [
         (cursor * num_replicas + 1, value / PPM, _scale_threshold(lower), _scale_threshold(upper))
         for cursor, value, lower, upper in history.points

@@ -5,18 +5,17 @@ Amounts are text with the currency's symbol, and times are seconds of the chain'
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
     DistanceView,
     EventView,
-    SwarmRoundView,
+    RoundView,
     describe_events,
-    list_audits,
     list_distances,
-    list_swarm_rounds,
+    list_rounds,
     match_messages,
     measure_throughput,
 )
@@ -69,15 +68,13 @@ class SlotView:
 
     Attributes:
         state: "training", "waiting" (for another stage, or with the whole job), "joining" (claimed, but not in the
-            roster yet, as while a swarm's newcomer catches up), "vacant" or "ended".
+            roster yet, as while a newcomer catches up), "vacant" or "ended".
         worker: The account that holds the slot, or that held it last in a job that has ended.
-        step: The newest step that the worker has sent, counted from 1. A swarm has none.
     """
 
     slot: int
     state: str
     worker: str | None
-    step: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,16 +117,14 @@ class JobDetailView:
         grid: The slots, with a row for each replica and a column for each stage.
         slot_times: By slot, the milliseconds that its newest worker says it has computed, and the rest of the time
             for which it has held the slot. A worker without an update is left out.
-        training_curve: Pairs of a step and a loss in nats, like `validation_curve`. A swarm has the mean of the
-            updates that each round has merged.
+        training_curve: Pairs of a step and a loss in nats, like `validation_curve`. The loss is the mean over the
+            updates that a round has recorded.
         validation_coverage: The sequences on which each validation loss is measured. See `describe_coverage`.
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
-        audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
-        tally: The verifier's owed and proven audits. Like `audits`, it is gone from a week after the job's end.
+        tally: The verifier's owed and proven audits. It is None from a week after the job's end.
         replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tally`.
-        is_swarm: Whether the job file asks for several replicas or for local steps.
-        swarm_rounds: A swarm's newest rounds, oldest first.
+        rounds: The newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The display names from the machines' listings, by account.
     """
@@ -163,11 +158,9 @@ class JobDetailView:
     validation_coverage: str
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
-    audits: list[tuple[int, bool]]
     tally: AuditTally | None
     replayed_steps: int | None
-    is_swarm: bool
-    swarm_rounds: list[SwarmRoundView]
+    rounds: list[RoundView]
     distances: list[DistanceView]
     findings: list[AccusationSummary]
     events: list[EventView]
@@ -180,7 +173,6 @@ class FeedProgress:
     """A job's progress, from its newest round record and its feed.
 
     Attributes:
-        cursors: The cursor of each worker's newest step, by the worker's key. It is empty in a swarm.
         audits: None if the job's audits are not counted.
         training_curve: Pairs of a step and a loss.
         rounds: The newest rounds, oldest first.
@@ -194,7 +186,6 @@ class FeedProgress:
     left_out_steps: int
     best_steps: int | None
     late_pay: str
-    cursors: Mapping[str, int]
     slot_times: dict[int, tuple[int, int]]
     training_curve: Sequence[tuple[int, float]]
     validation_curve: Sequence[tuple[int, float]]
@@ -237,12 +228,6 @@ def build_job_view(
     summary = summarize_job(job, spec, progress.wait, verdict=progress.verdict, fee_bps=fee_bps)
     explained = match_messages(progress.rounds, progress.messages)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
-    audits = []
-    swarm_rounds = []
-    if spec is not None and spec.is_swarm:
-        swarm_rounds = list_swarm_rounds(spec, explained, progress.accusations, progress.audits)
-    elif progress.audits:
-        audits = list_audits(job.id, explained, progress.audits.ledger)
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
         newest = progress.rounds[-1]
@@ -284,11 +269,9 @@ def build_job_view(
         validation_coverage=describe_coverage(spec),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
-        audits=audits,
         tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
-        is_swarm=spec is not None and spec.is_swarm,
-        swarm_rounds=swarm_rounds,
+        rounds=[] if spec is None else list_rounds(spec, explained, progress.accusations, progress.audits),
         distances=list_distances(explained, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, explained),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
@@ -330,7 +313,6 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     """Return a job's recipe, as pairs of a title and a value."""
     model = spec.model
     training = spec.training
-    sampling = "One update in each pay period" if spec.round_kind.has_pay_periods else "Drawn at random in each stage"
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "All weights"),
         ("Task", "Fine-tuning" if model.is_pretrained else "Pretraining"),
@@ -339,9 +321,9 @@ def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Learning rate", f"{training.learning_rate:.3g}"),
         ("Compute class", spec.describe_classes()),
         ("Precision", " and ".join(dict.fromkeys(in_class.training.precision for in_class in spec.by_class))),
-        ("Gradient quantization", f"{training.bits}-bit"),
-        ("Steps per round", f"{spec.round_kind.round_steps():,} per replica"),
-        ("Audits", "Every step" if spec.audits_every_step else sampling),
+        ("Update quantization", f"{training.bits}-bit"),
+        ("Steps per round", f"{training.local_steps:,} per replica"),
+        ("Audits", "Every update" if spec.audits_every_step else "One update in each pay period"),
     ]
 
 
@@ -382,12 +364,10 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
     cells = {}
     for index in roster_index_by_slot.values():
         holder = holders[roster[index]]
-        cursor = progress.cursors.get(holder.key)
-        step = None if cursor is None else cursor + 1
         replica_start = index - index % stages
         is_complete = all(member in holders for member in roster[replica_start : replica_start + stages])
         state = "training" if is_complete and not progress.wait.text else "waiting"
-        cells[index] = SlotView(slot=holder.id.slot, state=state, worker=holder.worker, step=step)
+        cells[index] = SlotView(slot=holder.id.slot, state=state, worker=holder.worker)
     for stage in range(stages):  # The slots that are not in the roster fill the remaining cells of their stage.
         indices = range(stage, len(job.slots), stages)
         free_indices = [index for index in indices if index not in cells]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.estimates.workload import download_bytes, stored_base_bytes
+from sentinel_market.estimates.sizes import download_bytes, stored_base_bytes
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec

@@ -1,4 +1,4 @@
-"""Derive a job's throughput, audits, merges, EMA distances and event log from its newest rounds.
+"""Derive a job's throughput, outcomes of updates, EMA distances and event log from its newest rounds.
 
 Audits come from signed proofs, and distances from the rounds' messages. Only a message whose record is on chain counts.
 """
@@ -17,17 +17,15 @@ from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, LeaseId
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, RoundMessage, collect_drops
-from sentinel_market.protocol.rounds import choose_replicas, make_run_id
+from sentinel_market.protocol.rounds import choose_replicas
 from sentinel_market.verification.events import describe_event
-from sentinel_market.verification.ledger import AuditLedger
 
-_MAX_AUDIT_STEPS: Final = 200
-_MAX_SWARM_ROUNDS: Final = 24
+_MAX_ROUNDS: Final = 24
 _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
 
 Outcome = Literal["merged", "audited", "flagged", "left_out", "missing", "late", "voided", "rejected", "slashed"]
-"""The fate of a worker's update in a swarm's round. The first five are recorded.
+"""The fate of a worker's update in a round. The first five are recorded.
 
 - audited: The verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
@@ -40,8 +38,8 @@ Outcome = Literal["merged", "audited", "flagged", "left_out", "missing", "late",
 
 
 @dataclass(frozen=True, kw_only=True)
-class SwarmRoundView:
-    """A swarm's round.
+class RoundView:
+    """The outcomes of a recorded round.
 
     Attributes:
         steps: The job's steps after it.
@@ -90,35 +88,22 @@ def match_messages(rounds: Sequence[Round], messages: Iterable[RoundMessage]) ->
     ]
 
 
-def list_audits(job_id: str, rounds: Sequence[ExplainedRound], ledger: AuditLedger) -> list[tuple[int, bool]]:
-    """Return a single replica's newest paid steps, each as its number from 1, and whether every stage has a proof."""
-    audits = []
-    for explained in rounds:
-        workers = [work.worker for work in explained.after.work]
-        run = make_run_id(job_id, "", workers)
-        first = max(explained.before.steps, rounds[-1].after.steps - _MAX_AUDIT_STEPS)
-        for cursor in range(first, explained.after.steps):
-            is_proven = all(ledger.is_proven((worker, run), cursor) for worker in workers)
-            audits.append((cursor + 1, is_proven))
-    return audits
-
-
-def list_swarm_rounds(
+def list_rounds(
     spec: JobSpec, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], audits: JobAudits | None
-) -> list[SwarmRoundView]:
+) -> list[RoundView]:
     """Return the newest rounds in which a replica had work, oldest first."""
-    views = (_build_swarm_round(spec, explained, accusations, audits) for explained in rounds[-_MAX_SWARM_ROUNDS:])
+    views = (_build_round(spec, explained, accusations, audits) for explained in rounds[-_MAX_ROUNDS:])
     return [view for view in views if view.outcomes]
 
 
-def _build_swarm_round(
+def _build_round(
     spec: JobSpec, explained: ExplainedRound, accusations: Sequence[Accusation], audits: JobAudits | None
-) -> SwarmRoundView:
+) -> RoundView:
     before = explained.before
     after = explained.after
     message = explained.message
     num_stages = spec.parallelism.stages
-    view = SwarmRoundView(steps=after.steps, outcomes={}, recorded_steps={})
+    view = RoundView(steps=after.steps, outcomes={}, recorded_steps={})
     if not len(before.cursors) == len(after.cursors) == spec.parallelism.replicas:
         return view
     slashed = {accusation.accused for accusation in accusations if accusation.status == "slashed"}
@@ -142,7 +127,7 @@ def _build_swarm_round(
                 outcome = "left_out"
             elif message and replica in message.flagged:
                 outcome = "flagged"
-            elif audits and audits.ledger.is_proven((member, updates.get(member, "")), 0):
+            elif audits and audits.ledger.is_proven(member, updates.get(member, "")):
                 outcome = "audited"
             view.outcomes[member.slot] = outcome
             view.recorded_steps[member.slot] = recorded_steps

@@ -92,14 +92,12 @@ class ChainView:
         id: The chain id, as text because it may not fit in a float.
         is_public: Whether wallets have their own nodes of this chain. They cannot use the coordinator's relay.
         local_node: The URL of a Hardhat node, which only a wallet on the operator's machine can reach.
-        pools: The address of the contract that takes the pledges.
         token: The address of the currency.
     """
 
     id: str
     is_public: bool
     local_node: str | None
-    pools: str
     token: str
     symbol: str
     decimals: int
@@ -114,7 +112,6 @@ def build_chain_view(network: Network) -> ChainView:
         id=str(network.chain_id),
         is_public=not network.temporary and network.chain_id not in TEST_CHAIN_IDS,
         local_node=f"http://{host}" if has_local_node else None,
-        pools=network.contracts["Pools"],
         token=network.contracts["Token"],
         symbol=network.symbol,
         decimals=network.decimals,
@@ -147,6 +144,7 @@ class RunDetailView:
     Attributes:
         missing: What the pool lacks of its target, rounded up.
         terms: Pairs of a title and a value.
+        address: The pool's contract, which takes the pledges.
         prices: It is empty if no verifier is online, or if the pool has a `problem`.
         fee_bps: The coordinator's fee, in basis points of the pay.
         needs: What a volunteer needs and earns, as pairs of a title and a value. It is empty with a `problem`.
@@ -164,6 +162,7 @@ class RunDetailView:
     """
 
     summary: RunSummary
+    address: str
     organizer: str
     missing: str
     min_pledge: str

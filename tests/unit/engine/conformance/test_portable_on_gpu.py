@@ -34,7 +34,7 @@ def run_with_both_products(job: TinyJob) -> dict[torch.dtype, dict[str, Tensor]]
 def compare_with_cpu(job: TinyJob) -> dict[torch.dtype, list[str]]:
     """Return the names of the tensors that differ on a card that rounds otherwise, for each kind of product."""
     expected = job.run_step("cpu")
-    assert expected["first moment"].any()
+    assert expected["gradient"].any()
     results = call_on_gpu(Gpu(other_rounding=True), run_with_both_products, job)
     return {dtype: wrong for dtype, found in results.items() if (wrong := find_differences(expected, found))}
 
@@ -69,4 +69,6 @@ def test_a_native_step_does_differ_with_other_rounding(lora: ModelSection) -> No
     job = make_tiny_job(lora, portable=False)
     plain, other = (call_on_gpu(Gpu(other_rounding=is_other), job.run_step, "cuda") for is_other in (False, True))
     assert find_differences(plain, other) == list(plain)
+    # An update is a whole number of the weights' codes, so one rounding moves it further.
+    torch.testing.assert_close(other.pop("update"), plain.pop("update"), rtol=0, atol=1e-4)
     torch.testing.assert_close(other, plain, rtol=1e-3, atol=1e-5)

@@ -20,12 +20,12 @@ from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.engine.optim.inner_optimizer import orthogonalize
 from sentinel_market.engine.stages.checks import require_portable, require_trainable
 from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
-from sentinel_market.engine.steps.step import compute_gradient, compute_update, mean_loss
+from sentinel_market.engine.steps.step import compute_gradient, mean_loss
 from sentinel_market.engine.values.batches import Batch, LocalSteps, make_batch
 from sentinel_market.train.output.weights import trained_tensors, write_full_model
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.rules import find_broken_rule
 from testbed.models import ALL_CONFIGS, chats, load_test_model
 from tests.support.variants import soak, soak_except
@@ -51,9 +51,9 @@ def make_rows() -> Batch:
     return replace(batch, microbatches=tuple(microbatches))
 
 
-def make_local_step() -> Batch:
+def make_local_step() -> LocalSteps:
     data = chats().train
-    return Batch((), 0, local_steps=LocalSteps(data.tokens[:3], data.targets[:3], position=0, num_steps=1))
+    return LocalSteps(data.tokens[:3], data.targets[:3], position=0, num_steps=1)
 
 
 def first_gradient(stage: StageModel, config: TrainingConfig = CONFIG) -> Tensor:
@@ -125,7 +125,7 @@ def test_muon_steps_each_expert_like_a_matrix_of_its_own() -> None:
     stage, batch = StageModel(make_model()), make_local_step()
     weights = stage.initial_weights(0)
     config = replace(LOCAL, learning_rate=0.5)  # The step is far larger than the rounding of the weights.
-    [rows], [rate] = batch.local_steps.batches(config), batch.local_steps.learning_rates(config)
+    [rows], [rate] = batch.batches(config), batch.learning_rates(config)
     _, gradient = compute_gradient(stage, weights, rows, config=CONFIG)
     step = compute_update(stage, weights, batch, config=config).gradient.dequantize()
 
@@ -146,7 +146,7 @@ def test_experts_without_tokens_stay_in_place_and_break_no_rule(bits: int) -> No
 
     update = compute_update(stage, weights, batch, config=config)
 
-    assert find_broken_rule(stage, StepClaim(weights, batch, update), config) is None
+    assert find_broken_rule(stage, update) is None
     for spec in stage.specs:
         if len(spec.shape) == 3:
             step = spec.view(update.gradient.dequantize()).abs()

@@ -14,14 +14,14 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.layers.base_weights import layers
 from sentinel_market.engine.models.architecture import get_layers
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.step import compute_update
+from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.estimates import memory
-from sentinel_market.verification.claims import digest_update
 from testbed.models import ALL_CONFIGS, is_mapped_from_store, load_test_model, make_job_spec
 from testbed.pipeline import padding_mask
 from testbed.simulated_cuda import on_gpu
 from tests.support.quantized import load_with_bitsandbytes, make_quantized_model, write_wide_model
 from tests.unit.engine.stages.test_streaming import assert_same_bits, make_batch
+from tests.unit.engine.support import digest_step
 from tests.unit.engine.values.test_precision import distance
 from tests.unit.support import make_config
 
@@ -51,7 +51,7 @@ def run_step(section: ModelSection, *, portable: bool = False, **settings: str):
     model = StageModel(section, portable=portable)
     torch.manual_seed(0)
     weights = model.initial_weights(0) + 0.05 * torch.randn(model.size) * ~padding_mask(model)
-    return compute_update(model, weights, make_batch(model, config), config=config)
+    return compute_gradient(model, weights, make_batch(model, config), config=config)
 
 
 @pytest.fixture(scope="module")
@@ -63,17 +63,17 @@ def nf4(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
 def test_the_gradient_is_that_of_the_decoded_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
     monkeypatch.setattr(layers, "max_decoded_elements", lambda _: 5000)
     models = make_quantized_model(tmp_path / "nf4", family, "nf4"), write_decoded_twin(tmp_path / "twin", family)
-    gradient, expected = (run_step(model).gradient.dequantize() for model in models)
+    gradient, expected = (run_step(model)[1] for model in models)
     assert distance(gradient, expected) < 1e-4
 
 
 def test_the_portable_class_gives_the_bits_of_the_decoded_model(tmp_path: Path) -> None:
     models = make_quantized_model(tmp_path / "nf4", "qwen3", "nf4"), write_decoded_twin(tmp_path / "twin", "qwen3")
-    assert len({digest_update(run_step(model, portable=True)) for model in models}) == 1
+    assert len({digest_step(*run_step(model, portable=True)) for model in models}) == 1
 
 
 def test_bf16_changes_the_gradient_only_by_rounding(nf4: ModelSection) -> None:
-    gradient, expected = (run_step(nf4, precision=precision).gradient.dequantize() for precision in ("bf16", "fp32"))
+    gradient, expected = (run_step(nf4, precision=precision)[1] for precision in ("bf16", "fp32"))
     assert 1e-3 < distance(gradient, expected) < 0.2
 
 
@@ -124,4 +124,4 @@ def test_each_family_quantizes_the_linear_layers_that_transformers_does(tmp_path
         return sorted(name.replace(".base_layer", "") for name in names if name.endswith(".weight"))
 
     assert list_quantized(transformer) == list_quantized(expected)
-    assert run_step(model).gradient.dequantize().norm() > 0
+    assert run_step(model)[1].norm() > 0

@@ -24,6 +24,7 @@ from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.stages.checks import _find_partition_problem, require_trainable
 from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.step import compute_gradient
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.weights import (
     FULL_MODEL_FILES,
@@ -34,10 +35,9 @@ from sentinel_market.train.output.weights import (
     write_full_model,
 )
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.audit import audit_claim
 from testbed.models import ALL_CONFIGS, IMAGE_ENCODERS, load_test_model, to_state_dict, write_model
 from testbed.pipeline import padding_mask
-from tests.unit.support import HonestReplica
+from tests.unit.engine.support import Replica, digest_step
 
 TOKENS, TARGETS = torch.randint(272, (2, 2, 16), generator=torch.Generator().manual_seed(0))
 SECOND_DOCUMENT = 7
@@ -181,12 +181,13 @@ def own_name(name: str) -> str:
 
 @pytest.mark.slow
 @every_case
-def test_honest_work_is_accepted(model: ModelSection) -> None:
+def test_a_step_replays_with_the_same_bits(model: ModelSection) -> None:
     # Adapters need one step before both of their matrices have a gradient.
     is_lora = model.method == "lora"
-    job = HonestReplica(model, 1 if is_lora else min(2, max_stages(model)), steps=int(is_lora), batch_size=2)
-    for stage, claim in zip(job.stages, job.claims(), strict=True):
-        assert audit_claim(stage, claim, job.config).passed
+    job = Replica(model, 1 if is_lora else min(2, max_stages(model)), steps=int(is_lora), batch_size=2)
+    for stage, step in zip(job.stages, job.run_step(), strict=True):
+        replayed = compute_gradient(stage, step.weights, step.batch, config=job.config)
+        assert digest_step(*replayed) == digest_step(step.outputs, step.gradient)
 
 
 @pytest.mark.slow

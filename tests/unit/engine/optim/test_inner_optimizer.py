@@ -170,7 +170,7 @@ def test_a_child_process_resumes_unless_it_was_restarted() -> None:
 
 def test_muon_is_refused_without_local_steps() -> None:
     with pytest.raises(SpecError, match=r"muon.*--local-steps"):
-        make_job_spec(MODEL, replicas=2, optimizer="muon").checked()
+        make_job_spec(MODEL, local_steps=0, optimizer="muon").train_spec.checked()
 
 
 def test_a_spec_with_adamw_does_not_name_its_optimizer() -> None:

@@ -19,7 +19,7 @@ from testbed.shapes import llama_spec
 from testbed.simulated_cuda import Gpu, on_gpu, trace_kernels
 from testbed.simulated_cuda.state import CONTEXT_BYTES
 from tests.support.variants import soak
-from tests.unit.support import HonestReplica
+from tests.unit.engine.support import Replica
 
 pytestmark = pytest.mark.slow
 
@@ -38,20 +38,19 @@ def test_a_gpu_computes_the_gradient_of_the_cpu(
     lora: ModelSection, full: ModelSection, method: str, num_stages: int, is_streamed: bool, settings: dict[str, Any]
 ) -> None:
     section = lora if method == "lora" else full
-    job = HonestReplica(section, num_stages, steps=0, **settings)
-    for stage, claim in enumerate(job.claims()):
+    job = Replica(section, num_stages, steps=0, **settings)
+    for stage, step in enumerate(job.run_step()):
         options: dict[str, Any] = {"device": "cuda", "precision": job.config.precision}
         if is_streamed:
             model: StageModel = StreamedStage(section, stage, num_stages, group_size=2, **options)
         else:
             model = StageModel(section, stage, num_stages, checkpoint_activations=True, **options)
         with trace_kernels() as launches:
-            outputs, found = compute_gradient(model, claim.weights, claim.batch, config=job.config)
+            outputs, found = compute_gradient(model, step.weights, step.batch, config=job.config)
         assert any(launch.name == "mm" for launch in launches)
         assert all(tensor.is_cpu for tensor in (found, *gradient.present_tensors(outputs[0]).values()))
-        _, expected = compute_gradient(job.stages[stage], claim.weights, claim.batch, config=job.config)
         tolerance = 0.05 if job.config.precision == "bf16" else 1e-5
-        assert (found - expected).norm() < tolerance * expected.norm()
+        assert (found - step.gradient).norm() < tolerance * step.gradient.norm()
 
 
 @pytest.mark.parametrize(("num_layers", "group"), [(3, 1), soak(None, memory.RESIDENT)])

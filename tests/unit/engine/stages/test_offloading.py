@@ -24,9 +24,10 @@ from sentinel_market.engine.stages import copier
 from sentinel_market.engine.stages.checks import require_full_training
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.offloading import OffloadedStage
+from sentinel_market.engine.steps.round import StepCallback, compute_update
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import StepCallback, compute_update, evaluate, run_passes
+from sentinel_market.engine.steps.step import evaluate, run_passes
 from sentinel_market.engine.values.batches import Batch, LocalSteps, make_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node import rank
@@ -71,7 +72,7 @@ def train(
 ) -> tuple[str, float]:
     """Return the digest and the gradient's norm of two local steps."""
     data, count = chats().train, 2 * config.batch_size
-    batch = Batch((), 0, local_steps=LocalSteps(data.tokens[:count], data.targets[:count], position=0, num_steps=2))
+    batch = LocalSteps(data.tokens[:count], data.targets[:count], position=0, num_steps=2)
     update = compute_update(stage, weights, batch, config=config, after_local_step=after_step)
     return digest_update(update), update.grad_norm
 

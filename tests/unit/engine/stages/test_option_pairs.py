@@ -90,11 +90,11 @@ def test_a_job_that_is_accepted_trains(
         settings["precision"] = "fp32"
     job = make_tiny_job(model, portable=is_portable, eval_sequences=1, **settings)
     on_cpu = job.run_step("cpu")
-    assert on_cpu["first moment"].any()
+    assert on_cpu["gradient"].any()
 
     on_gpu = call_on_gpu(Gpu(other_rounding=is_portable), job.run_step, "cuda")
     if is_portable:
         assert not find_differences(on_cpu, on_gpu)
     else:
-        assert torch.cosine_similarity(on_cpu["first moment"], on_gpu["first moment"], dim=0) > 0.95
+        assert torch.cosine_similarity(on_cpu["gradient"], on_gpu["gradient"], dim=0) > 0.95
         assert abs(on_gpu["validation loss"] - on_cpu["validation loss"]) < 0.05

@@ -15,13 +15,13 @@ from sentinel_market.engine.models.architecture import get_layers
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.pipeline import decode_inputs
-from sentinel_market.engine.steps.step import Update, compute_update, evaluate
+from sentinel_market.engine.steps.step import compute_gradient, evaluate
 from sentinel_market.engine.values.batches import Batch
-from sentinel_market.verification.claims import digest_update
 from testbed.models import ALL_CONFIGS, load_test_model, write_model
 from testbed.pipeline import load_batch, padding_mask
 from tests.support.streaming import record_loads
 from tests.support.variants import soak, soak_except
+from tests.unit.engine.support import digest_step
 from tests.unit.support import corpus, make_config
 
 pytestmark = pytest.mark.slow
@@ -58,8 +58,8 @@ def assert_same_bits(
     streamed = StreamedStage(section, stage, num_stages, group_size=group, **options)
     weights = resident.initial_weights(0) + 0.05 * torch.randn(resident.size) * ~padding_mask(resident)
     batch = make_batch(resident, config)
-    expected, update = (compute_update(model, weights, batch, config=config) for model in (resident, streamed))
-    assert digest_update(update) == digest_update(expected)
+    expected, found = (compute_gradient(model, weights, batch, config=config) for model in (resident, streamed))
+    assert digest_step(*found) == digest_step(*expected)
 
 
 # With gpt-oss and Gemma 4 in the next tests, these families cover all kinds of arguments that a layer gets.
@@ -122,7 +122,7 @@ def test_a_group_loads_each_layer_once_in_each_direction(lora: ModelSection, mon
     loaded = []
     load_layer = model._load_layer
     monkeypatch.setattr(model, "_load_layer", lambda index: loaded.append(index) or load_layer(index))  # type: ignore[func-returns-value]
-    compute_update(model, model.initial_weights(0), make_batch(model, config), config=config)
+    compute_gradient(model, model.initial_weights(0), make_batch(model, config), config=config)
     assert loaded == [0, 1, 2, 3, 3, 2, 1, 0]
     assert all(weight.requires_grad or not weight.numel() for weight in get_layers(model.transformer).parameters())
 
@@ -148,7 +148,7 @@ def test_a_pipeline_stage_keeps_one_group_for_its_backward_pass(
             if direction == "F":
                 microbatch = replace(microbatch, output_gradient=None)
             outputs += model.compute_outputs([microbatch], config, 10)
-        sent.append(digest_update(Update(tuple(outputs), None)))
+        sent.append(digest_step(outputs, weights))
     assert sent[0] == sent[1]
     assert torch.equal(streamed.accumulated_gradient(), resident.accumulated_gradient())
     frozen = [weight for weight in get_layers(resident.transformer).parameters() if not weight.requires_grad]

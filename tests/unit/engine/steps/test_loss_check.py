@@ -172,7 +172,7 @@ def test_a_worker_alone_in_the_last_round_cannot_spare_the_checked_rows(
     # The lie is as large as the clamp allows. It climbs the loss of other rows, and descends the loss of its own.
     spared, harmed = (compute_gradient(model, state.weights, batch, config=config)[1] for batch in (own, others))
     lie = steps.learning_rates(config)[0] * (care * spared / spared.norm() - harmed / harmed.norm()).sign()
-    contribution = Contribution.for_batch(Batch((), 0, local_steps=steps), quantize_gradient(lie, 32), config)
+    contribution = Contribution.for_batch(steps, quantize_gradient(lie, 32), config)
     result = merge_round([model], [state], [[contribution]], config=config, steps=range(999, 1000), common_rows=rows)
 
     def measure_rise(batch: Batch) -> float:
@@ -186,6 +186,6 @@ def test_a_worker_alone_in_the_last_round_cannot_spare_the_checked_rows(
 
 def test_an_update_is_weighted_by_the_steps_that_it_has_taken() -> None:
     rows = torch.zeros(100, 1).int()
-    batch = Batch((), 0, local_steps=LocalSteps(rows, rows, 0, 50)).take_steps(7)
+    batch = LocalSteps(rows, rows, 0, 50).take_steps(7)
 
     assert Contribution.for_batch(batch, quantize_gradient(torch.ones(256), 4), CONFIG).weight == 7

@@ -1,4 +1,4 @@
-"""The merge of a swarm's updates, and local steps."""
+"""The merge of the replicas' updates, and local steps."""
 
 from __future__ import annotations
 
@@ -17,16 +17,15 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import read_replica_row, train_batch
 from sentinel_market.engine.steps.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_round, merge_updates
 from sentinel_market.engine.steps.payloads import decode_merged, encode_merged
-from sentinel_market.engine.steps.step import compute_update, train_pipeline_step
+from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.tensors import digest_tensors
 from sentinel_market.utils.errors import MalformedError, SpecError
-from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
+from sentinel_market.verification.qualifying import equals_replay
 from sentinel_market.verification.rules import find_broken_rule
 from testbed.models import chats, make_job_spec
-from testbed.rounds import train_round
 
 LOCAL = TrainingConfig(steps=100, learning_rate=0.1, local_steps=2, bits=32, replicas=2)
 
@@ -37,24 +36,6 @@ def merge_changes(changes: list[Tensor], *, limit: float = 100.0, steps: list[in
         load = partial(quantize_gradient, change, 32)
         contributions.append(Contribution(load, weight, load().norm, limit=limit))
     return merge_updates(contributions, LOCAL, len(changes[0])).dequantize()
-
-
-@pytest.mark.slow
-def test_four_replicas_equal_one_with_four_times_the_batch(full: ModelSection) -> None:
-    settings = {"bits": 32, "max_grad_norm": 1e9, "microbatch_size": 2, "eps": 1e-4}
-    swarm = make_job_spec(full, replicas=4, steps=16, warmup_steps=8, batch_size=2, **settings)
-    single = make_job_spec(full, steps=4, warmup_steps=2, batch_size=8, **settings)
-    stages, corpus = [StageModel(full)], chats()
-    merged = alone = start = [Checkpoint.initial(stages[0], 0)]
-    for step in range(4):
-        batches = [train_batch(swarm, corpus, replica, step) for replica in range(4)]
-        merged = train_round(
-            stages, merged, batches, config=training_config(swarm), position=4 * step, common_rows=corpus.train
-        ).checkpoints
-        batch = train_batch(single, corpus, 0, step)
-        alone, _ = train_pipeline_step(stages, alone, batch, config=training_config(single), position=step)
-
-    assert (merged[0].weights - alone[0].weights).norm() < 1e-4 * (alone[0].weights - start[0].weights).norm()
 
 
 def test_a_change_is_clamped_by_element_and_then_to_the_upper_median_of_the_norms() -> None:
@@ -94,7 +75,7 @@ def test_a_verifier_reads_single_rows_of_an_update_as_a_local_run_has_them(lora:
     spec, corpus = make_job_spec(lora, replicas=2, local_steps=3, batch_size=2), chats()
     tokens = [read_replica_row(spec, corpus, 1, 4, index)[0] for index in range(6)]
 
-    assert torch.equal(torch.stack(tokens), train_batch(spec, corpus, 1, 4).local_steps.tokens)
+    assert torch.equal(torch.stack(tokens), train_batch(spec, corpus, 1, 4).tokens)
 
 
 def test_the_outer_optimizer_is_nesterov_momentum_and_the_last_round_has_no_look_ahead(lora: ModelSection) -> None:
@@ -111,6 +92,15 @@ def test_the_outer_optimizer_is_nesterov_momentum_and_the_last_round_has_no_look
 
     last = apply_merged(model, state, change, config=LOCAL, steps=range(96, 100))
     assert torch.equal(last.weights, state.weights - change.dequantize())
+
+
+def test_the_moments_of_a_run_without_rounds_are_no_outer_momentum(lora: ModelSection) -> None:
+    model = StageModel(lora)
+    fresh = Checkpoint.initial(model, 0)
+    with_adamw = replace(fresh, first_moment=torch.ones(model.size), second_moment=torch.ones(model.size))
+    change = quantize_gradient(torch.randn(model.size), 32)
+    first, second = (apply_merged(model, state, change, config=LOCAL, steps=range(4)) for state in (fresh, with_adamw))
+    assert first.digest() == second.digest()
 
 
 def test_one_replica_has_no_outer_momentum(lora: ModelSection) -> None:
@@ -137,7 +127,7 @@ def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bo
         for parameter, layout in zip(model.trained_parameters, model.specs, strict=True)
     ]
     optimizer = torch.optim.AdamW(groups, betas=(config.beta1, config.beta2), eps=config.eps)
-    for step, lr in zip(batch.local_steps.batches(config), batch.local_steps.learning_rates(config), strict=True):
+    for step, lr in zip(batch.batches(config), batch.learning_rates(config), strict=True):
         model.compute_outputs(step.microbatches, config, step.num_targets)
         gradient = model.accumulated_gradient()
         layers = {layout.layer for layout in model.specs}
@@ -166,12 +156,12 @@ def test_the_evidence_of_local_steps_replays_and_is_bounded(lora: ModelSection) 
     claim = StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
 
     def decode(**changes: Any) -> StepClaim:
-        changed = replace(claim, batch=replace(batch, local_steps=replace(batch.local_steps, **changes)))
+        changed = replace(claim, batch=replace(batch, **changes))
         return decode_evidence(encode_evidence(changed), model, config)
 
-    assert audit_claim(model, decode(), config).passed
-    assert not audit_claim(model, decode(position=500), config).passed
-    tokens, targets = batch.local_steps.tokens, batch.local_steps.targets
+    assert equals_replay(model, decode(), config)
+    assert not equals_replay(model, decode(position=500), config)
+    tokens, targets = batch.tokens, batch.targets
     for changes in (
         {"position": -1},
         {"tokens": tokens.repeat(2, 1), "targets": targets.repeat(2, 1)},
@@ -192,10 +182,10 @@ def test_an_update_of_signs_is_valid_and_replays_unless_one_sign_is_false(lora: 
     weights = model.initial_weights(0)
     claim = StepClaim(weights, batch, compute_update(model, weights, batch, config=config))
 
-    assert find_broken_rule(model, claim, config) is None
-    assert audit_claim(model, decode_evidence(encode_evidence(claim), model, config), config).passed
+    assert find_broken_rule(model, claim.update) is None
+    assert equals_replay(model, decode_evidence(encode_evidence(claim), model, config), config)
     claim.update.gradient.codes[-1, -1] ^= 0x80
-    assert not audit_claim(model, claim, config).passed
+    assert not equals_replay(model, claim, config)
 
 
 def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
@@ -216,4 +206,4 @@ def test_a_merge_of_signs_has_4_bits_and_moves_every_weight_but_no_padding(
 
 def test_1_bit_is_refused_without_local_steps(lora: ModelSection) -> None:
     with pytest.raises(SpecError, match="bits is 1"):
-        make_job_spec(lora, replicas=2, bits=1).checked()
+        make_job_spec(lora, local_steps=0, bits=1).train_spec.checked()

@@ -65,7 +65,7 @@ def measure_noise(
     model: StageLayout, *, config: TrainingConfig = CONFIG, steps: range = range(20), first_change: float = 0.0
 ) -> Tensor:
     """Return what an outer step adds to the first weights, if only the first element of its update is not zero."""
-    before = Checkpoint.from_weights(make_layout(make_model()).initial_weights(0), local_steps=2)
+    before = Checkpoint.from_weights(make_layout(make_model()).initial_weights(0))
     change = torch.zeros(model.size)
     change[0] = first_change
     after = apply_merged(model, before, quantize_gradient(change, 4), config=config, steps=steps)
@@ -142,7 +142,7 @@ def test_both_classes_and_a_machine_that_catches_up_get_the_same_noise() -> None
     spec = make_spec(learning_rate=0.01)
     config = training_config(spec)
     native, portable = StageModel(spec.model), StageModel(spec.model, portable=True)
-    start = Checkpoint.initial(native, 0, local_steps=config.local_steps)
+    start = Checkpoint.initial(native, 0)
     merges = [merge_alone(model, spec, start, start.weights / 4096, start_rows=0) for model in (native, portable)]
     received, _ = decode_merged(encode_merged(merges[0].updates[0]), native, config)
     caught_up = apply_merged(make_layout(spec.model), start, received, config=config, steps=range(10))
@@ -162,7 +162,7 @@ def test_honest_rounds_revive_dead_columns(optimizer: Optimizer) -> None:
     is_dead = goal != first_weights
     # The cheat's last update takes these weights and their momentum to zero. It is exact in 4 bits.
     change = is_dead * (7 / 1024)
-    state = replace(Checkpoint.from_weights(goal + change, local_steps=2), first_moment=change / -OUTER_MOMENTUM)
+    state = replace(Checkpoint.from_weights(goal + change), first_moment=change / -OUTER_MOMENTUM)
     attack = merge_alone(model, spec, state, change, start_rows=start_rows)
     assert not attack.left_out
     assert not attack.states[0].first_moment.any()
@@ -186,7 +186,7 @@ def test_only_the_row_check_stops_gates_that_are_pushed_far_below_zero() -> None
     goal = make_cheap(model, model.initial_weights(0), "closed gates")
     # The gates are nearly closed already, so closing them does not change the loss.
     change = (goal == -2) * 1.75
-    state = Checkpoint.from_weights(goal + change, local_steps=2)
+    state = Checkpoint.from_weights(goal + change)
     assert not has_lost_rows(count_rows(model, state.weights), start_rows)
 
     unchecked, checked = (merge_alone(model, spec, state, change, start_rows=rows) for rows in (0, start_rows))

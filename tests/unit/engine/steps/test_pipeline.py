@@ -16,11 +16,10 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.architecture import get_layers
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.pipeline import PipelineLink, boundary_shape, decode_input, encode_output
-from sentinel_market.engine.steps.step import Update, compute_update
+from sentinel_market.engine.steps.step import run_loaded
 from sentinel_market.engine.values.gradient import MicrobatchOutput, present_tensors
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.verification.claims import digest_update
-from tests.unit.support import HonestReplica
+from tests.unit.engine.support import Replica, digest_step
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +29,7 @@ Mailbox = dict[tuple[int, Direction, int], Tensor]
 
 @dataclass
 class MemoryLink(PipelineLink):
-    job: HonestReplica
+    job: Replica
     stage: int
     mailbox: Mailbox
     lock: threading.Lock
@@ -65,13 +64,14 @@ class MemoryLink(PipelineLink):
         return tuple(self.outputs.values())
 
 
-def run_stages(job: HonestReplica, links: Sequence[MemoryLink]) -> list[Future[Update]]:
+def run_stages(job: Replica, links: Sequence[MemoryLink]) -> list[Future[tuple[Sequence[MicrobatchOutput], Tensor]]]:
     """Only one stage computes at a time, as if each had its own process."""
 
-    def run(link: MemoryLink) -> Update:
+    def run(link: MemoryLink) -> tuple[Sequence[MicrobatchOutput], Tensor]:
         with link.lock:
-            weights = job.checkpoints[link.stage].weights
-            return compute_update(job.stages[link.stage], weights, job.batch(), config=job.config, link=link)
+            model = job.stages[link.stage]
+            model.load_weights(job.checkpoints[link.stage].weights)
+            return run_loaded(model, job.batch(), job.config, link), model.compute_gradient(job.config)
 
     with ThreadPoolExecutor(len(links)) as threads:
         return [threads.submit(run, link) for link in links]
@@ -88,8 +88,8 @@ def run_stages(job: HonestReplica, links: Sequence[MemoryLink]) -> list[Future[U
 def test_groups_and_kept_graphs_neither_deadlock_nor_change_a_bit(
     lora: ModelSection, groups: tuple[int, ...], max_kept: int, settings: dict[str, object]
 ) -> None:
-    job = HonestReplica(lora, 3, batch_size=5, microbatch_size=1, bits=32, **settings)
-    audited = [digest_update(claim.update) for claim in job.claims()]
+    job = Replica(lora, 3, batch_size=5, microbatch_size=1, bits=32, **settings)
+    audited = [digest_step(step.outputs, step.gradient) for step in job.run_step()]
     job.stages = [
         StageModel(lora, stage, 3, max_kept=max_kept, checkpoint_activations=stage == 1) for stage in range(3)
     ]
@@ -100,11 +100,11 @@ def test_groups_and_kept_graphs_neither_deadlock_nor_change_a_bit(
 
     mailbox, lock = {}, threading.Lock()
     results = run_stages(job, [MemoryLink(job, stage, mailbox, lock) for stage in range(3)])
-    assert [digest_update(result.result()) for result in results] == audited
+    assert [digest_step(*result.result()) for result in results] == audited
     assert len(forward_passes) == 5 + (5 - max_kept)
 
 
-def first_stage_link(job: HonestReplica, gradient: float) -> MemoryLink:
+def first_stage_link(job: Replica, gradient: float) -> MemoryLink:
     """Return a link on which the gradient of a microbatch arrives when the activation after it is sent."""
     link = MemoryLink(job, 0, {}, threading.Lock())
     microbatches = job.batch().microbatches
@@ -118,14 +118,14 @@ def first_stage_link(job: HonestReplica, gradient: float) -> MemoryLink:
 
 
 def test_a_backward_pass_goes_before_a_forward_pass(lora: ModelSection) -> None:
-    job = HonestReplica(lora, 2, steps=0, microbatch_size=1)
+    job = Replica(lora, 2, steps=0, microbatch_size=1)
     link = first_stage_link(job, 1.0)
     run_stages(job, [link])[0].result()
     assert link.passes == "ffbfbfbb"
 
 
 def test_a_false_gradient_does_not_stop_the_activations(lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = HonestReplica(lora, 2, steps=0, microbatch_size=1)
+    job = Replica(lora, 2, steps=0, microbatch_size=1)
     compute_outputs = job.stages[0].compute_outputs
 
     def overflow_backward(microbatches: Sequence, *arguments: object) -> list[MicrobatchOutput]:
@@ -141,6 +141,6 @@ def test_a_false_gradient_does_not_stop_the_activations(lora: ModelSection, monk
 
 
 def test_subnormal_gradients_count_as_zero(lora: ModelSection) -> None:
-    job = HonestReplica(lora, 2, steps=0, bits=32)
+    job = Replica(lora, 2, steps=0, bits=32)
     (result,) = run_stages(job, [first_stage_link(job, 1e-30)])
-    assert not result.result().gradient.dequantize().any()
+    assert not result.result()[1].any()

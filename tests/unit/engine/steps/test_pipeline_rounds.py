@@ -20,14 +20,9 @@ from sentinel_market.engine.steps import merge as merging
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.merge import Contribution, Merge, merge_round
-from sentinel_market.engine.steps.step import (
-    Update,
-    compute_pipeline_updates,
-    forward_pipeline,
-    run_passes,
-    with_output_gradients,
-)
-from sentinel_market.engine.values.batches import Batch
+from sentinel_market.engine.steps.round import Update, compute_pipeline_updates
+from sentinel_market.engine.steps.step import list_activations, run_passes, with_activations, with_output_gradients
+from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import clipping_factor
 from sentinel_market.engine.values.tensors import digest_tensors
@@ -43,7 +38,7 @@ class Pipeline:
     stages: Sequence[StageModel]
     checkpoints: Sequence[Checkpoint]
     config: TrainingConfig
-    batches: Sequence[Batch]
+    batches: Sequence[LocalSteps]
 
     def compute(self, replica: int = 0, **options: object) -> list[Update]:
         weights = [checkpoint.weights for checkpoint in self.checkpoints]
@@ -66,7 +61,7 @@ def make_pipeline(
     training = {"local_steps": STEPS, "batch_size": 4, "microbatch_size": 2, "bits": 32, "warmup_steps": 0}
     spec = make_job_spec(section, stages=num_stages, replicas=2, **training | options)
     stages = [build(section, stage, num_stages) for stage in range(num_stages)]
-    checkpoints = [Checkpoint.initial(stage, 0, local_steps=STEPS) for stage in stages]
+    checkpoints = [Checkpoint.initial(stage, 0) for stage in stages]
     batches = [train_batch(spec, chats(), replica, 0) for replica in range(2)]
     return Pipeline(stages, checkpoints, training_config(spec), batches)
 
@@ -107,15 +102,17 @@ def test_a_pipeline_trains_like_the_whole_model(
         assert torch.cosine_similarity(values.flatten(), expected[name].flatten(), dim=0) > 0.8, name
 
 
-def test_the_first_local_step_is_a_step_of_the_synchronous_pipeline(lora: ModelSection) -> None:
+def test_the_first_local_step_has_the_passes_of_each_stage_by_itself(lora: ModelSection) -> None:
     pipeline = make_pipeline(lora)
     config = pipeline.config
     updates = pipeline.compute(after_local_step=lambda _: True)
 
-    steps = pipeline.batches[0].local_steps
+    steps = pipeline.batches[0]
     weights = [checkpoint.weights for checkpoint in pipeline.checkpoints]
-    batches = forward_pipeline(pipeline.stages, weights, next(iter(steps.batches(config))), config=config)
-    outputs = ()
+    batches = [next(steps.batches(config))]
+    for model in pipeline.stages[:-1]:
+        outputs = run_passes(model, weights[model.stage], batches[-1], config=config)
+        batches.append(with_activations(batches[0], list_activations(outputs)))
     for model in reversed(pipeline.stages):
         batch = batches[model.stage] if model.is_last else with_output_gradients(batches[model.stage], outputs)
         outputs = run_passes(model, weights[model.stage], batch, config=config)

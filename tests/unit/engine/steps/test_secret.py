@@ -1,4 +1,4 @@
-"""A step's secret, from which its audit key is derived: every replay yields it, and the published update does not."""
+"""An update's secret, which gives its audit key: every replay yields it, and the published update does not."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import torch
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.models.layout import flat_size
 from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.round import Update, compute_update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import Update, compute_update
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, digest_block_sums, quantize_gradient
 from sentinel_market.estimates.memory import RESIDENT
 from sentinel_market.estimates.placement import make_stage
@@ -23,7 +24,6 @@ from tests.support.variants import soak
 pytestmark = pytest.mark.slow
 
 WIDTHS = pytest.mark.parametrize("bits", [8, 4, 2])
-LOCAL_STEPS = {"replicas": 2, "local_steps": 2}
 
 
 def run_step(job: TinyJob, device: str = "cpu", *, with_secret: bool = True) -> Update:
@@ -39,16 +39,13 @@ def run_step(job: TinyJob, device: str = "cpu", *, with_secret: bool = True) -> 
 
 
 @WIDTHS
-@pytest.mark.parametrize("settings", [{}, LOCAL_STEPS], ids=["gradient", "local steps"])
-def test_the_published_update_does_not_yield_the_secret(
-    lora: ModelSection, bits: int, settings: dict[str, int]
-) -> None:
-    with patch("sentinel_market.engine.steps.step.digest_block_sums", wraps=digest_block_sums) as digest:
-        update = run_step(make_tiny_job(lora, portable=False, bits=bits, **settings))
+def test_the_published_update_does_not_yield_the_secret(lora: ModelSection, bits: int) -> None:
+    with patch("sentinel_market.engine.steps.round.digest_block_sums", wraps=digest_block_sums) as digest:
+        update = run_step(make_tiny_job(lora, portable=False, bits=bits, replicas=2, local_steps=2))
     true, published = digest.call_args.args[0], update.gradient.dequantize()
     assert torch.equal(published, quantize_gradient(true, bits).dequantize())
     # At a small learning rate, an update can reveal the exact pseudo-gradient, so that must not be enough.
-    assert (update.secret == digest_block_sums(true)) == (settings != LOCAL_STEPS)
+    assert update.secret != digest_block_sums(true)
 
     # Nor can the sums be guessed: many are off by more than 2^8 units in the last place, even in this tiny adapter.
     true_sums, guessed_sums = (vector.view(BLOCK_SIZE, -1).sum(dim=0) for vector in (true, published))
@@ -67,9 +64,9 @@ def test_the_secret_is_optional_changes_no_output_and_is_in_no_repr(lora: ModelS
 @WIDTHS
 @pytest.mark.parametrize("value", [0.0, 1e-35, 1e-25, 1e-3])
 def test_only_a_gradient_that_is_quantized_to_zero_has_no_secret(lora: ModelSection, bits: int, value: float) -> None:
-    gradient = torch.zeros(2 * BLOCK_SIZE)
+    gradient = torch.zeros(flat_size(lora, 0, 1))
     gradient[300] = value
-    with patch.object(Stage, "compute_gradient", return_value=gradient):
+    with patch.object(Stage, "compute_pseudo_gradient", return_value=gradient):
         update = run_step(make_tiny_job(lora, portable=False, bits=bits))
     assert (update.secret is None) == update.gradient.is_zero()
 
@@ -79,7 +76,7 @@ def test_negative_zeros_and_subnormal_numbers_count_as_zero(value: float) -> Non
     assert digest_block_sums(torch.full((BLOCK_SIZE,), value)) == digest_block_sums(torch.zeros(BLOCK_SIZE))
 
 
-@pytest.mark.parametrize("settings", [{}, soak(LOCAL_STEPS)], ids=str)
+@pytest.mark.parametrize("settings", [{}, soak({"local_steps": 2})], ids=str)
 def test_the_portable_class_has_the_same_secret_on_a_gpu(lora: ModelSection, settings: dict[str, int]) -> None:
     job = make_tiny_job(lora, portable=True, bits=8, **settings)
     expected = run_step(job).secret

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import cache
 
 import pytest
@@ -10,15 +9,15 @@ import torch
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.round import compute_pipeline_updates, compute_update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.steps.step import compute_update, evaluate
-from sentinel_market.engine.values.batches import Batch, LocalSteps
+from sentinel_market.engine.steps.step import evaluate
+from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_update
-from sentinel_market.verification.rules import find_broken_rule
 from testbed.toy_model import ToyModel
-from tests.unit.support import HonestReplica, corpus
+from tests.unit.engine.support import Replica
+from tests.unit.support import corpus
 
 pytestmark = pytest.mark.parametrize("model_type", [StageModel, ToyModel])
 
@@ -28,21 +27,32 @@ def build_stages(model_type: type[Stage], section: ModelSection, num_stages: int
     return [model_type(section, stage, num_stages) for stage in range(num_stages)]
 
 
-def make_replica(model_type: type[Stage], section: ModelSection, num_stages: int, **settings: float) -> HonestReplica:
-    replica = HonestReplica(section, num_stages, steps=0, **settings)
+def make_replica(model_type: type[Stage], section: ModelSection, num_stages: int, **settings: float) -> Replica:
+    replica = Replica(section, num_stages, steps=0, **settings)
     replica.stages = build_stages(model_type, section, num_stages)
     return replica
 
 
-@pytest.mark.parametrize("num_stages", [1, 3])
-def test_a_step_replays_only_from_its_own_weights(model_type: type[Stage], lora: ModelSection, num_stages: int) -> None:
-    replica = make_replica(model_type, lora, num_stages)
-    earlier_claims = replica.advance()
+def make_rows(num_steps: int = 2) -> LocalSteps:
+    rows = corpus().train
+    return LocalSteps(rows.tokens[: 4 * num_steps], rows.targets[: 4 * num_steps], 0, num_steps)
 
-    for model, earlier, claim in zip(replica.stages, earlier_claims, replica.claims(), strict=True):
-        assert find_broken_rule(model, claim, replica.config) is None
-        assert audit_claim(model, claim, replica.config).passed
-        assert not audit_claim(model, replace(claim, weights=earlier.weights), replica.config).passed
+
+@pytest.mark.parametrize("num_stages", [1, 3])
+def test_a_round_replays_only_from_its_own_weights(
+    model_type: type[Stage], lora: ModelSection, num_stages: int
+) -> None:
+    replica = make_replica(model_type, lora, num_stages, local_steps=2)
+
+    def digest_round() -> list[str]:
+        weights = [state.weights for state in replica.checkpoints]
+        updates = compute_pipeline_updates(replica.stages, weights, make_rows(), config=replica.config)
+        return [digest_update(update) for update in updates]
+
+    earlier = digest_round()
+    assert digest_round() == earlier
+    replica.advance()
+    assert set(digest_round()).isdisjoint(earlier)
 
 
 @pytest.mark.parametrize("num_stages", [1, 3])
@@ -53,31 +63,30 @@ def test_the_gradient_of_each_stage_predicts_the_loss(
     weights = [state.weights for state in replica.checkpoints]
     loss = evaluate(replica.stages, weights, replica.batch(), config=replica.config).loss
 
-    for stage, claim in enumerate(replica.claims()):
-        gradient = claim.update.gradient.dequantize()
+    for stage, step in enumerate(replica.run_step()):
+        gradient = step.gradient
         moved = [*weights[:stage], weights[stage] - 1e-3 * gradient / gradient.square().sum(), *weights[stage + 1 :]]
         moved_loss = evaluate(replica.stages, moved, replica.batch(), config=replica.config).loss
         assert loss - moved_loss == pytest.approx(1e-3, rel=0.1)
 
 
 def test_weights_that_are_not_finite_give_no_update(model_type: type[Stage], lora: ModelSection) -> None:
-    replica = make_replica(model_type, lora, 1)
+    replica = make_replica(model_type, lora, 1, local_steps=2)
     (model,) = replica.stages
     with pytest.raises(NonFiniteError):
-        compute_update(model, torch.full([model.size], torch.nan), replica.batch(), config=replica.config)
+        compute_update(model, torch.full([model.size], torch.nan), make_rows(), config=replica.config)
 
 
 def test_local_steps_keep_their_bits_if_another_step_interrupts_them(
     model_type: type[Stage], lora: ModelSection
 ) -> None:
-    replica = make_replica(model_type, lora, 1)
-    (model,), weights, rows = replica.stages, replica.checkpoints[0].weights, corpus().train
-    config = replace(replica.config, local_steps=2)
-    batch = Batch((), 0, local_steps=LocalSteps(rows.tokens[:8], rows.targets[:8], position=0, num_steps=2))
+    replica = make_replica(model_type, lora, 1, local_steps=2)
+    (model,), weights = replica.stages, replica.checkpoints[0].weights
+    config, batch = replica.config, make_rows()
 
     def interrupt(_: float) -> None:
         model.pause_local_steps()
-        replica.claims()
+        replica.run_step()
         model.resume_local_steps()
 
     update = compute_update(model, weights, batch, config=config)

@@ -16,9 +16,10 @@ from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.engine.values.gradient import gradient_norm
 from sentinel_market.engine.values.tensors import NonFiniteError
 from testbed.models import is_mapped_from_store, load_test_model
-from testbed.pipeline import evaluate_loss, load_batch, train_step
+from testbed.pipeline import evaluate_loss, load_batch
 from tests.support.variants import soak
-from tests.unit.support import HonestReplica, corpus, make_config
+from tests.unit.engine.support import Replica
+from tests.unit.support import corpus, make_config
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,7 @@ pytestmark = pytest.mark.slow
 )
 def test_losses_equal_those_of_peft(folders: dict[str, Path], family: str, method: str, num_stages: int) -> None:
     section = load_test_model(folders[family], method=method)
-    job = HonestReplica(section, num_stages, steps=0, bits=32, max_grad_norm=1.0 if num_stages == 1 else 1e9)
+    job = Replica(section, num_stages, steps=0, bits=32, max_grad_norm=1.0 if num_stages == 1 else 1e9)
     weights = {
         spec.name: spec.view(job.checkpoints[model.stage].weights) for model in job.stages for spec in model.specs
     }
@@ -43,12 +44,7 @@ def test_losses_equal_those_of_peft(folders: dict[str, Path], family: str, metho
 
     for step in range(5):
         expected = reference.train_step(job.batch(), step)
-        if num_stages == 1:
-            state, update = train_step(job.stages[0], job.checkpoints[0], job.batch(), config=job.config, position=step)
-            job.checkpoints = [state]
-        else:
-            update = job.advance()[-1].update
-        assert mean_loss(update.outputs) == pytest.approx(expected, abs=1e-4)
+        assert mean_loss(job.advance()[-1].outputs) == pytest.approx(expected, abs=1e-4)
 
     validation = make_batch(corpus().validation, list(range(8)), 3)
     loss = evaluate_loss(job.stages, [state.weights for state in job.checkpoints], validation, config=job.config)
@@ -56,16 +52,16 @@ def test_losses_equal_those_of_peft(folders: dict[str, Path], family: str, metho
 
 
 def test_each_of_four_stages_clips_to_half_the_bound(lora: ModelSection) -> None:
-    for claim in HonestReplica(lora, 4, bits=32, max_grad_norm=0.01).claims():
-        assert gradient_norm(claim.update.gradient.dequantize()) == pytest.approx(0.005, rel=1e-3)
+    for step in Replica(lora, 4, max_grad_norm=0.01).run_step():
+        assert gradient_norm(step.gradient) == pytest.approx(0.005, rel=1e-3)
 
 
 def test_activation_checkpointing_changes_no_bit(lora: ModelSection) -> None:
-    job = HonestReplica(lora, bits=32)
-    (claim,) = job.claims()
+    job = Replica(lora, bits=32)
+    (step,) = job.run_step()
     checkpointed = StageModel(lora, checkpoint_activations=True)
-    _, gradient = compute_gradient(checkpointed, claim.weights, claim.batch, config=job.config)
-    assert torch.equal(gradient, claim.update.gradient.dequantize())
+    _, gradient = compute_gradient(checkpointed, step.weights, step.batch, config=job.config)
+    assert torch.equal(gradient, step.gradient)
 
 
 def test_the_base_is_shared_and_not_copied(lora: ModelSection) -> None:
@@ -74,7 +70,7 @@ def test_the_base_is_shared_and_not_copied(lora: ModelSection) -> None:
 
 
 def test_a_tiny_loss_keeps_its_digits(full: ModelSection) -> None:
-    job = HonestReplica(full, steps=0)
+    job = Replica(full, steps=0)
     (model,) = job.stages
     microbatch = job.batch().microbatches[0]
     weights = job.checkpoints[0].weights
@@ -89,11 +85,10 @@ def test_a_tiny_loss_keeps_its_digits(full: ModelSection) -> None:
     assert torch.allclose(output.losses[tiny].double(), expected[tiny], rtol=1e-3, atol=0)
 
 
-def test_a_step_that_overflows_gives_no_update(lora: ModelSection) -> None:
-    job = HonestReplica(lora)
-    diverged = replace(job.checkpoints[0], weights=job.checkpoints[0].weights * 1e30)
+def test_a_step_that_overflows_gives_no_gradient(lora: ModelSection) -> None:
+    job = Replica(lora)
     with pytest.raises(NonFiniteError):
-        train_step(job.stages[0], diverged, job.batch(), config=job.config, position=1)
+        compute_gradient(job.stages[0], job.checkpoints[0].weights * 1e30, job.batch(), config=job.config)
 
 
 def test_replicas_read_every_sequence_once_in_an_epoch_and_the_next_epoch_differs() -> None:

@@ -12,17 +12,16 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import ModelSection, Precision
 from sentinel_market.engine.layers.base_weights import layers
 from sentinel_market.engine.models.base_model import require_base_model
-from sentinel_market.engine.steps.payloads import load_output, save_output
+from sentinel_market.engine.steps.payloads import load_boundary, save_boundary
 from sentinel_market.engine.steps.step import compute_gradient, evaluate, mean_loss, run_passes
 from sentinel_market.engine.values.codecs.boundaries import FloatCodec
-from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from testbed.models import is_mapped_from_store, load_test_model
-from tests.unit.support import HonestReplica
+from tests.unit.engine.support import Replica
 
 
-def compute_job_gradient(job: HonestReplica, precision: Precision = "fp32") -> Tensor:
+def compute_job_gradient(job: Replica, precision: Precision = "fp32") -> Tensor:
     config = replace(job.config, precision=precision)
     return compute_gradient(job.stages[0], job.checkpoints[0].weights, job.batch(), config=config)[1]
 
@@ -43,8 +42,8 @@ def test_a_base_of_16_bits_is_not_copied_and_computes_as_its_fp32_copy(
     network.save_pretrained(tmp_path / "narrow")
     network.float().save_pretrained(tmp_path / "wide")
     wide, narrow = (
-        HonestReplica(load_test_model(tmp_path / "wide")),
-        HonestReplica(load_test_model(tmp_path / "narrow")),
+        Replica(load_test_model(tmp_path / "wide")),
+        Replica(load_test_model(tmp_path / "narrow")),
     )
     wide.checkpoints = narrow.checkpoints
     model = narrow.stages[0]
@@ -66,24 +65,24 @@ def test_a_job_cannot_understate_the_size_of_its_base(lora: ModelSection) -> Non
 
 @pytest.mark.slow
 def test_the_gradient_in_bf16_is_that_of_fp32_up_to_rounding(lora: ModelSection) -> None:
-    job = HonestReplica(lora)
+    job = Replica(lora)
     assert 1e-3 < distance(compute_job_gradient(job, "bf16"), compute_job_gradient(job)) < 1e-1
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-38, 1e-12, 1.0, 1e6, 1e30])
 def test_activations_travel_in_16_bits_and_arrive_as_they_were_signed(lora: ModelSection, size: float) -> None:
-    job = HonestReplica(lora, 2, steps=0, precision="bf16")
+    job = Replica(lora, 2, steps=0, precision="bf16")
     microbatch = job.batch().microbatches[0]
     exact = size * torch.randn(*microbatch.tokens.shape, lora.dim) ** 5
     signed = FloatCodec(torch.bfloat16).encode(exact)
-    blob = save_output(MicrobatchOutput(activation=signed))
+    blob = save_boundary("forward", signed)
 
-    assert torch.equal(load_output(blob, job.stages[0], job.config).activation, signed)
+    assert torch.equal(load_boundary(blob, "forward", exact.shape, job.config), signed)
     assert len(blob) < 2 * exact.numel() + 200
     assert size < 1e-30 or distance(signed.float(), exact) < 0.01
-    in_fp32 = save_output(MicrobatchOutput(activation=exact))
+    in_fp32 = save_boundary("forward", exact)
     with pytest.raises(MalformedError):
-        load_output(in_fp32, job.stages[0], job.config)
+        load_boundary(in_fp32, "forward", exact.shape, job.config)
 
 
 def test_an_activation_that_is_rounded_to_infinity_is_not_signed() -> None:
@@ -92,7 +91,7 @@ def test_an_activation_that_is_rounded_to_infinity_is_not_signed() -> None:
 
 
 def test_the_validation_loss_is_computed_in_the_precision_of_the_job(lora: ModelSection) -> None:
-    job = HonestReplica(lora)
+    job = Replica(lora)
     model, weights, batch = job.stages[0], job.checkpoints[0].weights, job.batch()
     losses = []
     for config in (replace(job.config, precision="bf16"), job.config):

@@ -27,7 +27,7 @@ def test_a_network_file_is_read_back_with_checksums(tmp_path: Path) -> None:
     NETWORK.save(tmp_path / "network.json")
     assert load_network(tmp_path / "network.json") == NETWORK
     lower_case = (tmp_path / "network.json").read_bytes().lower()
-    for name in CONTRACTS:
+    for name in sorted(CONTRACTS, key=len, reverse=True):
         lower_case = lower_case.replace(name.lower().encode(), name.encode())
     assert parse_network(lower_case, "file").contracts == NETWORK.contracts
     assert "s3cret" not in repr(NETWORK)
@@ -74,6 +74,7 @@ def test_every_error_that_a_user_can_cause_has_a_sentence() -> None:
     assert SENTENCES.keys() <= names
     assert names - SENTENCES.keys() == {
         *("Error", "Panic", "NotCourt", "NotMarketOrCourt", "ReentrancyGuardReentrantCall"),
+        *("NotDeployer", "AlreadyConnected", "NotFactory", "FailedDeployment", "InsufficientBalance"),
         *("InvalidShortString", "StringTooLong"),
         *("ERC20InvalidApprover", "ERC20InvalidReceiver", "ERC20InvalidSender", "ERC20InvalidSpender"),
     }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from dataclasses import replace
 from pathlib import Path
 
@@ -39,21 +38,13 @@ def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
     assert gas <= without_set_up < with_set_up
 
 
-@pytest.mark.parametrize(
-    ("steps", "rounds", "steps_per_record"),
-    [
-        (1000, RoundsSection(steps=1), 1),
-        (1000, RoundsSection(steps=50, step_seconds=1), 50),
-        (1000, RoundsSection(steps=50, seconds=1), 1),
-        (20, RoundsSection(steps=20, step_seconds=1), 4),
-    ],
-    ids=["rounds of one step", "long rounds", "rounds of one second", "workers wait for their pay"],
-)
-def test_a_verifiers_price_pays_for_all_records(steps: int, rounds: RoundsSection, steps_per_record: int) -> None:
-    spec = replace(make_spec(steps=steps), rounds=rounds)
+@pytest.mark.parametrize("local_steps", [1, 50])
+def test_a_verifiers_price_pays_for_all_records_and_five_settlements(local_steps: int) -> None:
+    spec = replace(make_spec(steps=1000, local_steps=local_steps), rounds=RoundsSection(steps=local_steps, seconds=10))
+    spec = replace(spec, verification=replace(spec.verification, num_audits=5))
     price = fees.min_verifier_price(spec, UNIT_PER_GAS, hourly_price=0, busy_seconds=1)
-    gas = math.ceil(steps / steps_per_record) * (GAS["later record"] + GAS["settlement"])
-    assert gas <= price * steps <= 1.5 * gas
+    gas = 1000 // local_steps * GAS["later record"] + 5 * GAS["settlement"]
+    assert gas <= price * 1000 <= 1.5 * gas
     assert fees.min_verifier_price(spec, UNIT_PER_GAS, hourly_price=3600, busy_seconds=7) == price + 7
 
 

@@ -16,7 +16,7 @@ from sentinel_market.engine.config.spec import SHARD_MAGIC, ModelSection, Parall
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.corpus.shard_codec import decode_shard, encode_shard
 from sentinel_market.engine.corpus.shards import MissingShardError, ShardError, make_shard_reader, open_local_shards
-from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus, train_batch
+from sentinel_market.engine.steps.inputs import list_remaining_shards, list_shards, read_corpus, step_batch, train_batch
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.loading.files import read_rows
@@ -87,7 +87,7 @@ def test_an_epoch_reads_each_row_once_and_fetches_each_shard_once_as_listed(lora
     fetch = open_local_shards(local)
     corpus = read_corpus(spec, local.to_bytes(), lambda digest: fetched.append(digest) or fetch(digest))
 
-    batches = [train_batch(spec, corpus, 0, cursor).microbatches[0].tokens for cursor in range(50)]
+    batches = [step_batch(spec, corpus, cursor).microbatches[0].tokens for cursor in range(50)]
 
     assert len({tuple(row.tolist()) for batch in batches for row in batch}) == 200
     assert fetched == list_shards(spec, corpus, range(50)) != list(corpus.shards)
@@ -99,12 +99,12 @@ def test_an_epoch_reads_each_row_once_and_fetches_each_shard_once_as_listed(lora
     assert list_shards(replace(spec, start=StartSection(sequences=8)), corpus, range(1)) == fetched[1:2]
 
 
-def test_replicas_with_local_steps_read_each_row_once_and_share_no_shard(lora: ModelSection) -> None:
+def test_replicas_read_each_row_once_and_share_no_shard(lora: ModelSection) -> None:
     spec, corpus = prepare_corpus(lora, validation=0)
     training = replace(spec.training, steps=50, local_steps=20)
     spec = replace(spec, training=training, parallelism=ParallelismSection(replicas=3))
 
-    rows = [row for replica in range(3) for row in train_batch(spec, corpus, replica, 0).local_steps.tokens.tolist()]
+    rows = [row for replica in range(3) for row in train_batch(spec, corpus, replica, 0).tokens.tolist()]
     shards = [shard for replica in range(3) for shard in list_shards(spec, corpus, spec.remaining_batches(replica, 0))]
 
     assert len(rows) == len(set(map(tuple, rows))) == 200
@@ -124,12 +124,12 @@ def test_a_continuation_writes_deleted_shards_again() -> None:
     spec = replace(make_job_spec(run.request.model).train_spec, data=run.request.data)
     shutil.rmtree(cache_folder() / "shards")
     with pytest.raises(MissingShardError):
-        train_batch(spec, read_corpus(spec, run.data), 0, 0)
+        step_batch(spec, read_corpus(spec, run.data), 0)
 
     earlier = EarlierRun(spec=spec, source=run.source, data=run.data, start=StartSection(), blobs=())
     assert prepare_continuation(earlier, {}).request.shape.sequences == run.report.sequences
 
-    assert train_batch(spec, read_corpus(spec, run.data), 0, 0).num_targets
+    assert step_batch(spec, read_corpus(spec, run.data), 0).num_targets
     uncompressed = replace(spec, data=replace(spec.data, shard_bytes=0))
     with pytest.raises(ConfigError, match="--data"):
         prepare_continuation(replace(earlier, spec=uncompressed), {})

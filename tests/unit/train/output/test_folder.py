@@ -25,6 +25,7 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.optimizer import with_moments
 from sentinel_market.train.output import export, weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoint_blobs, write_blob
 from sentinel_market.train.output.folder import add_evaluation, find_base, staging_folder, write_model, write_tokenizer
@@ -112,7 +113,7 @@ def make_result(home: Path, family: str, method: str, merge: bool, *, quantized:
     model = replace(model, name="base")
     byte_tokenizer().save_pretrained(home / "base")
     stages = [StageModel(model, stage, 2) for stage in range(2)]
-    checkpoints = [Checkpoint.initial(stage, 0) for stage in stages]
+    checkpoints = [with_moments(Checkpoint.initial(stage, 0)) for stage in stages]
     for stage, checkpoint in zip(stages, checkpoints, strict=True):
         stage.load_weights(checkpoint.weights.add_(0.03 * torch.randn(stage.size) * ~padding_mask(stage)))
     blobs = [checkpoint.to_bytes() for checkpoint in checkpoints]

@@ -297,7 +297,7 @@ def test_a_new_budget_does_not_cut_the_warm_up_short() -> None:
 
 @pytest.mark.parametrize("replicas", [1, soak(2)])
 def test_wsd_that_is_stopped_and_extended_has_the_bits_of_one_run(replicas: int) -> None:
-    options = {"schedule": "wsd", "replicas": replicas, "local_steps": replicas}
+    options = {"schedule": "wsd", "replicas": replicas, "local_steps": None if replicas == 1 else 2}
     train(plan_first(steps=12, **options), "stopped", updates=4 if replicas == 1 else 1)
     for total, changes in ((12, {}), (20, {"steps": 16})):
         whole = train(plan_first(steps=total, **options), f"whole-{total}")

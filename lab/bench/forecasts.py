@@ -1,0 +1,108 @@
+"""Print the tables of docs/forecasts.md. Nothing is trained: the quote's own functions plan and price each job."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from typing import Final
+
+from sentinel_market.estimates.memory import choose_memory_plan
+from sentinel_market.estimates.sizes import stored_base_bytes
+from sentinel_market.node.memory import memory_plans
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
+from sentinel_market.protocol.pay_waits import pay_wait_seconds
+from sentinel_market.submitter.quoting.job_time import verifier_seconds
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from testbed.estimates import estimate_rent, to_dollars
+from testbed.job_requests import LONGEST_DEADLINE, make_large_request, make_lora_request, make_smallest_request
+from testbed.machines import MACHINES
+
+PRICED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
+    "LoRA on 8B, native": partial(make_lora_request, "Llama-3.1-8B"),
+    "LoRA on 8B, portable": partial(make_lora_request, "Llama-3.1-8B", compute_class="portable"),
+    "4B, native": partial(make_large_request, "4B", compute_class="native"),
+    "4B, both classes": partial(make_large_request, "4B"),
+    "4B, portable": partial(make_large_request, "4B", compute_class="portable", **LONGEST_DEADLINE),
+}
+SIZED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
+    "LoRA on 8B": PRICED_JOBS["LoRA on 8B, native"],
+    "QLoRA on 70B": partial(make_lora_request, "Llama-3.3-70B", quantization="nf4"),
+    **{f"Pretraining {name}": partial(make_smallest_request, name) for name in ("1.1B", "4B", "8B")},
+}
+
+
+@cache
+def plan_forecast(make_request: Callable[[], JobRequest]) -> tuple[JobRequest, JobPlan]:
+    """Return a job's request and its plan."""
+    request = make_request()
+    return request, plan_job(request)
+
+
+def format_prices() -> str:
+    """Return the table of times and prices in Markdown, with the terms of each formula."""
+    return _format_table({name: _list_prices(*plan_forecast(make)) for name, make in PRICED_JOBS.items()})
+
+
+def format_needs() -> str:
+    """Return the table of the least memory and disk in Markdown."""
+    return _format_table({name: _list_needs(plan_forecast(make)[1]) for name, make in SIZED_JOBS.items()})
+
+
+def _list_prices(request: JobRequest, plan: JobPlan) -> dict[str, str]:
+    spec, workload = plan.spec, plan.workload
+    cost = estimate_cost(plan, plan_terms(plan, request.options, request.market), request.market)
+    rent = estimate_rent(request, MACHINES["24gb" if spec.model.is_lora else "80gb"]).price
+    return {
+        "Replicas, R": f"{spec.parallelism.replicas}",
+        "Steps, N": f"{spec.training.steps:,}",
+        "Tokens in a step": f"{spec.training.batch_size * spec.model.seq_len:,}",
+        "A step, s": f"{workload.step_seconds:.1f} s",
+        "Steps in a round, H": f"{spec.rounds.steps}",
+        "Transfers and record, w": f"{workload.exchange_seconds + spec.rounds.record_seconds:,.0f} s",
+        "The verifier's work, v": f"{verifier_seconds(spec, workload) / 3600:,.2f} h",
+        "**Time**": f"{plan.seconds / 3600:,.1f} h",
+        "Workers": _show_dollars(to_dollars(cost.workers)),
+        "Verifier": _show_dollars(to_dollars(cost.verifier)),
+        "Gas and fees": _show_dollars(to_dollars(cost.gas + cost.fees)),
+        "**Price**": _show_dollars(to_dollars(cost.total)),
+        "Rent": _show_dollars(rent),
+        "Price over rent": f"{to_dollars(cost.total) / rent:.2f}",
+        "A worker's wait for pay": f"{pay_wait_seconds(spec) / 3600:,.1f} h",
+    }
+
+
+def _list_needs(plan: JobPlan) -> dict[str, str]:
+    spec = plan.spec
+    smallest = choose_memory_plan(memory_plans(spec.by_class[-1], plan.workload.worker, "worker"))
+    base_bytes = stored_base_bytes(spec.model)
+    sizes = {
+        "GPU memory": smallest.device_bytes,
+        "Free RAM": smallest.host_bytes,
+        "A worker's disk": base_bytes + worker_disk_bytes(spec),
+        "The verifier's disk": base_bytes + verifier_disk_bytes(spec),
+    }
+    return {label: f"{size / 1e9:,.0f} GB" for label, size in sizes.items()}
+
+
+def _show_dollars(dollars: float) -> str:
+    return f"${dollars:,.2f}" if dollars < 100 else f"${dollars:,.0f}"
+
+
+def _format_table(columns: dict[str, dict[str, str]]) -> str:
+    labels: Iterable[str] = next(iter(columns.values()))
+    rows: list[Sequence[str]] = [["Forecast", *columns], ["---"] * (1 + len(columns))]
+    rows += [[label, *(column[label] for column in columns.values())] for label in labels]
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def main() -> None:
+    """Print both tables."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    print(format_prices(), format_needs(), sep="\n\n")
+
+
+if __name__ == "__main__":
+    main()

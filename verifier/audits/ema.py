@@ -1,0 +1,55 @@
+"""The EMA checks of a job, which outlive its rounds and the verifier's process."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Sequence
+
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.protocol.messages import EmaHistory
+from sentinel_market.protocol.rounds import RoundPlan
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.verification.strikes import Members, StrikeCheck
+from sentinel_market.verification.update_check import UpdateCheck, UpdateResult
+from verifier.context import JobContext
+
+log = logging.getLogger(__name__)
+
+
+class EmaChecks:
+    """The check of the tensors between stages, whose flags are strikes, and the check of whole updates.
+
+    Attributes:
+        strikes: The check of the tensors. Only a job of several stages has it.
+        flagged_updates: This round's flags on whole updates, by the digest of the replica's `RecordedUpdate`.
+        merged: The replicas that the newest record has merged. A restart forgets them.
+    """
+
+    def __init__(self, context: JobContext) -> None:
+        session, spec = context.session, context.session.spec
+        self.updates = UpdateCheck(spec.parallelism.replicas)
+        self.flagged_updates: dict[str, list[UpdateResult]] = {}
+        self.merged: Collection[Members] = ()
+        self.strikes: StrikeCheck | None = None
+        self._file = session.participant.directory / session.job_id / "ema" / "baselines"
+        if spec.parallelism.stages > 1:
+            self.strikes = StrikeCheck(context.stages, training_config(spec))
+            try:
+                self.strikes.load(self._file.read_bytes())
+            except FileNotFoundError:
+                pass
+            except MalformedError as error:
+                log.warning("Job %d: %s, so the check warms up again.", session.snapshot.job.number, error)
+
+    def begin_round(self, plan: RoundPlan) -> None:
+        """Give each replica its baselines, and save them."""
+        self.updates.begin_round()
+        self.flagged_updates.clear()
+        if self.strikes is not None and plan.replicas:
+            self.strikes.begin_round([replica.members for replica in plan.replicas], merged=self.merged)
+            write_atomically(self._file, self.strikes.to_bytes())
+
+    def summarize(self, replicas: Sequence[Members]) -> tuple[EmaHistory, ...]:
+        """Return this round's curves for the web page: those of the tensors, or with one stage, of the updates."""
+        return self.updates.summarize() if self.strikes is None else self.strikes.summarize(replicas)

@@ -1,0 +1,93 @@
+"""The *spool*, a folder with the blobs of the current round, and with the inputs of later replays.
+
+An update is decoded only for its check and for the merge. Large blobs are memory-mapped, so memory use does not grow
+with the number of replicas.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from sentinel_market.node.outbox import read_blob, store_blob
+from sentinel_market.node.session import JobSession
+from sentinel_market.protocol.messages import Envelope
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.utils.blobs import JsonModel
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.files import sync_directory
+from sentinel_market.utils.mapped import Blob
+
+
+class StoredReplica(JsonModel):
+    """The accepted round of a replica, kept for an audit after the record. The feed's cache forgets recorded steps.
+
+    Attributes:
+        checkpoint: The digest of the checkpoint from which the round began.
+        shards: The digests of the data shards with its rows, which are in the spool.
+        updates, steps: The messages of `SignedReplica`.
+    """
+
+    plan: ReplicaPlan
+    checkpoint: str | None
+    shards: list[str]
+    updates: dict[int, Envelope]
+    steps: dict[int, list[Envelope]]
+
+    @property
+    def weights_file(self) -> str:
+        """The name of the file in the spool with the round's weights. All replicas of a round share it."""
+        return f"{self.checkpoint}.weights"
+
+
+def store_replica(session: JobSession, update: str, stored: StoredReplica) -> None:
+    """Write a replica into the spool, under the digest of its `RecordedUpdate`."""
+    spool = find_spool(session)
+    spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+    (spool / f"{update}.json").write_bytes(stored.to_bytes())
+
+
+def find_stored_replica(session: JobSession, update: str) -> StoredReplica | None:
+    """Return the replica that `store_replica` has kept under this digest, or None if the spool lacks it."""
+    with suppress(FileNotFoundError, MalformedError):
+        return StoredReplica.from_bytes((find_spool(session) / f"{update}.json").read_bytes())
+    return None
+
+
+def sync_stored_replica(session: JobSession, update: str, stored: StoredReplica) -> None:
+    """Flush a stored replica to the disk. Most are deleted after their round, so `store_replica` does not."""
+    spool = find_spool(session)
+    for name in (f"{update}.json", *stored.shards):
+        with suppress(FileNotFoundError), (spool / name).open("rb") as file:
+            os.fsync(file.fileno())
+    sync_directory(spool)
+
+
+def clear_spool(session: JobSession, kept: Mapping[str, StoredReplica]) -> None:
+    """Empty the spool, except for the files of these replicas. Each key is the digest of an update."""
+    needed: set[str] = set()
+    for update, stored in kept.items():
+        needed.update((f"{update}.json", stored.weights_file, *stored.shards))
+    for path in find_spool(session).glob("*"):
+        if path.name not in needed:
+            path.unlink()
+
+
+def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> Blob | None:
+    """Like `JobSession.fetch_blob`, but keep the blob on the disk for the rest of the round."""
+    spool = find_spool(session)
+    blob = read_blob(spool, digest)
+    if blob is not None:
+        return blob
+    blob = session.fetch_blob(digest, max_bytes=max_bytes)
+    if blob is not None:
+        spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+        store_blob(spool, blob)
+    return blob
+
+
+def find_spool(session: JobSession) -> Path:
+    """Return the folder of a job's spool."""
+    return session.participant.directory / session.job_id / "updates"

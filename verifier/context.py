@@ -1,0 +1,39 @@
+"""What every part of a job's verifier works with. `verifier.jobs.table` builds it when the job gets its turn."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass
+
+from sentinel_market.engine.corpus.sequences import Corpus
+from sentinel_market.node.job_process import JobProcess, RemoteStage
+from sentinel_market.node.presence import Presence
+from sentinel_market.node.session import JobSession
+from verifier.device import ReplayDevice
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobContext:
+    """A verifier's connections, data and model for one job.
+
+    Attributes:
+        main_device: The stages of `process`, on which the verifier checks, merges, evaluates and replays.
+        spare_devices: The verifier's other devices, each with a process of its own. They only replay updates.
+        replay_threads: Has a thread for the main device, and one for each spare device.
+        is_pool: Whether a pool pays for the job.
+    """
+
+    session: JobSession
+    presence: Presence
+    corpus: Corpus
+    process: JobProcess
+    main_device: ReplayDevice
+    replay_threads: Executor
+    spare_devices: Sequence[ReplayDevice] = ()
+    is_pool: bool = False
+
+    @property
+    def stages(self) -> Sequence[RemoteStage]:
+        """All stages of the model, which compute in the job's process and in its main class."""
+        return self.process.stages

@@ -1,0 +1,75 @@
+"""What the verifier holds against a worker: a suspicion, a refused step, or a failed audit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.messages import EmaHistory, LocalStepMessage, Reason, Signed, UpdateMessage, to_printable
+from sentinel_market.utils.mapped import Blob
+
+
+@dataclass(frozen=True, kw_only=True)
+class Suspicion:
+    """Why a replica's steps stay out of the merge, and are replayed after their record.
+
+    Attributes:
+        stage: The stage whose worker is dropped, and is not settled before that replay.
+        ema: The history of the flagged metric, for the web page.
+    """
+
+    stage: int
+    trigger: Trigger
+    details: str
+    ema: EmaHistory | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SignedOutput:
+    """A stage's signed message about a local step, or its update.
+
+    Attributes:
+        class_id: The id of the compute class in which the output is replayed.
+        encode_evidence: Returns the tensors with which a judge replays the output.
+    """
+
+    stage: int
+    signed: Signed[LocalStepMessage | UpdateMessage]
+    class_id: str
+    encode_evidence: Callable[[], Blob]
+
+
+@dataclass(frozen=True)
+class FailedAudit:
+    """A claim that differs from its replay. `result` is the replay's digest, or None for a wrong audit key."""
+
+    claim: SignedOutput
+    result: str | None
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class StageFault:
+    """A refused step, for which the worker of a stage loses its slot.
+
+    Attributes:
+        cursor: The step that is refused.
+        reason: The defect, as a phrase for logs and findings.
+        trigger: The trigger of the check.
+        details: The EMA check's figures, or the broken rule.
+        audit: The failed audit, or None if the step is refused without an audit.
+        ema: The history of the metric that the web page plots.
+    """
+
+    stage: int
+    cursor: int
+    reason: str
+    trigger: Trigger = Trigger.RULE
+    details: str = ""
+    audit: FailedAudit | None = None
+    ema: EmaHistory | None = None
+
+    def to_drop(self) -> Reason:
+        """Return the reason for dropping the worker."""
+        return Reason(cause=Cause.FAULT, details=to_printable(self.reason))
