@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -72,18 +71,15 @@ def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[M
     return list_memory_plans(spec, on_gpu=machine.has_gpu, is_verifier=role == "verifier")
 
 
-def find_worker_shortage(spec: TrainSpec, machine: Machine) -> str | None:
-    """Describe the memory that a worker lacks for one stage of a job. Return None if the stage fits."""
-    return _find_shortage(memory_plans(spec, machine, "worker"), machine)
-
-
 def find_judge_shortage(spec: TrainSpec, machine: Machine) -> str | None:
     """Describe the memory that a judge lacks for the stages that it replays. Return None if they fit."""
     role: ListedRole = "verifier" if spec.parallelism.stages > 1 else "worker"
-    return _find_shortage(memory_plans(spec, machine, role), machine)
+    return find_shortage(spec, machine, role)
 
 
-def _find_shortage(plans: Sequence[MemoryPlan], machine: Machine) -> str | None:
+def find_shortage(spec: TrainSpec, machine: Machine, role: ListedRole) -> str | None:
+    """Describe the memory that a machine lacks for a job in a role. Return None if the job fits."""
+    plans = memory_plans(spec, machine, role)
     plan = choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes)
     if plan.device_bytes > machine.gpu_bytes:
         return describe_shortage("GPU memory", plan.device_bytes, machine.gpu_bytes)

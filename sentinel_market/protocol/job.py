@@ -32,6 +32,7 @@ from sentinel_market.protocol.limits import (
     MAX_STEP_TENSORS,
     max_wait_seconds,
 )
+from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
@@ -60,7 +61,7 @@ class VerificationSection:
     """
 
     audit: AuditMode = "sample"
-    num_audits: NumAudits = 20
+    num_audits: NumAudits = PERIODS_PER_SLOT
 
 
 @with_config(STRICT)
@@ -158,7 +159,7 @@ class JobSpec(TrainSpec):
             spec = _JOB_FILE.validate_json(data)
             problems = spec.find_contradictions() + spec._find_excess_times()
             if spec.training.bits == 32:
-                problems.append("bits is 32; the verifier can prove its audits only with 8, 4 or 2")
+                problems.append("bits is 32; the verifier can prove its audits only with 8 or fewer")
             if not problems and spec.to_bytes() != data:
                 problems = ["the job file is not in the form that this program writes"]
         except ValidationError as error:

@@ -155,7 +155,7 @@ class StepMessage(WorkerMessage):
     """The fields of all messages that a worker sends about one step.
 
     Attributes:
-        run: The id of the training run. See `rounds.ReplicaPlan`.
+        run: The id of the replica's round. See `rounds.ReplicaPlan`.
         cursor: The number of batches that the replica has read before this step.
     """
 
@@ -564,7 +564,7 @@ class EvidenceIndex(JsonModel):
     """The index of the evidence against a worker. A report to the court names it by its digest.
 
     Attributes:
-        qualifying_step: An earlier step of the same lease, which shows that its machine reproduces the class.
+        qualifying_step: The lease's qualifying step, which shows that its machine reproduces the class.
         false_step: The step that is reported.
     """
 

@@ -25,7 +25,7 @@ _UNRECORDED_ROUNDS: Final = 3
 """The unpaid rounds that a worker tolerates."""
 _MIN_UNRECORDED_STEPS: Final = 16
 _AWAITED_AUDITS: Final = 8
-"""Time limits allow for this many extra audits in a round, because flags make their number vary."""
+"""Time limits allow for this many extra audits in a round, for the replays that decide damage, faults and NaN."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """The step time assumed for a worker that has reported no time. Any reported time is shorter."""
 
@@ -331,8 +331,8 @@ def build_record(
 def evaluation_part_size(spec: JobSpec) -> int:
     """Return how many validation sequences a verifier evaluates at a time.
 
-    The verifier evaluates one part for each step. A part is about a batch, or more if the evaluation would otherwise
-    last until the next evaluation is due. A part consists of whole passes, so its size does not affect the result.
+    The verifier evaluates one part at a time. A part is about a batch, and an evaluation has at most as many parts as
+    a replica has steps until the next one. A part consists of whole passes, so its size does not affect the result.
     """
     training = spec.training
     pass_size = training.microbatch_size

@@ -36,7 +36,7 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.RULE: "Worker {account} broke a rule",
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
     Trigger.LEFT_OUT: "Worker {account} was audited because its update raised the loss",
-    Trigger.FOLLOW_UP: "Worker {account} was audited to follow up on another check",
+    Trigger.FOLLOW_UP: "Worker {account} was audited after a report of NaN or Inf",
     "finding": "The verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
     "report": "Verifier {account} signed a report against worker {worker}",

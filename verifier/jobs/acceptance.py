@@ -46,6 +46,8 @@ if TYPE_CHECKING:  # The child of each inspection imports this module, and shoul
 
 INSPECTION_SECONDS: Final = 60.0
 """A job whose skeleton and data take longer than this is refused."""
+_FREE_EVALUATED_SEQUENCES: Final = 16_384
+"""Any job may evaluate this many sequences in all, however short it is."""
 _DATA_COPIES: Final = 8
 """The free memory must hold this many copies of the data, because several inspections each hold two copies."""
 
@@ -245,6 +247,19 @@ def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, gas_pr
     timeout = spec.rounds.timeout_seconds
     if timeout > STALL_TIMEOUT_SECONDS:
         raise ConfigError(f"its timeout_seconds is {timeout}, and may be at most {STALL_TIMEOUT_SECONDS}")
+    _require_few_evaluations(spec)
+
+
+def _require_few_evaluations(spec: JobSpec) -> None:
+    """Raise ConfigError if a job evaluates more sequences than it trains on. Only its steps pay the verifier."""
+    training = spec.training
+    evaluated = training.steps // max(training.eval_steps, spec.usual_update_steps) * training.eval_sequences
+    allowed = max(training.steps * training.batch_size, _FREE_EVALUATED_SEQUENCES)
+    if evaluated > allowed:
+        raise ConfigError(
+            f"it evaluates {evaluated:,} sequences in all, and may evaluate {allowed:,}; "
+            "raise --eval-steps, or lower --eval-sequences"
+        )
 
 
 def _stated_replay_seconds(spec: JobSpec) -> float:

@@ -44,8 +44,11 @@ _MIN_POOL_ROUND_SECONDS: Final = 3
 """A pool's round never ends before its time, so its default allows less for those delays."""
 _MAX_PACE: Final = 2
 """With several replicas, an update may have this many times the steps that the median worker does in a round."""
-_ROUND_MARGIN: Final = 1.25
-"""If each worker is to take all its local steps, a round may last this many times their estimate."""
+_ROUND_MARGIN: Final = 1.4
+"""If each worker is to take all its local steps, a round may last this many times their estimate.
+
+A worker keeps a quarter of its first round for the upload, and the steps must fit the rest.
+"""
 _MAX_BITS_SLOWDOWN: Final = 1.02
 """Updates have 8 bits if that makes a round at most this many times as long as with 4."""
 _MIN_UPDATE_TIMEOUT_SECONDS: Final = 30
@@ -144,6 +147,8 @@ def plan_rounds(workload: JobWorkload, options: Options, steps: int) -> RoundsSe
     """
     training, replicas = workload.spec.training, workload.spec.parallelism.replicas
     needed = workload.update_seconds(steps) * (_ROUND_MARGIN if steps == training.local_steps else 1)
+    if workload.spec.parallelism.stages > 1:  # A late stage is dropped, so its upload must fit that quarter too.
+        needed = max(needed, _COMPUTE_PER_WAIT * workload.exchange_seconds)
     shortest = _MIN_POOL_ROUND_SECONDS if workload.is_pool else _MIN_ROUND_SECONDS
     seconds = options.round_seconds or min(max(shortest, math.ceil(needed)), MAX_ROUND_SECONDS)
     steps = workload.count_update_steps(seconds)

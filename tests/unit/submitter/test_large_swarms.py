@@ -12,7 +12,7 @@ import pytest
 from lab.bench.forecasts import PRICED_JOBS, format_needs, format_prices, plan_forecast
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.node.judges import list_able_judges
-from sentinel_market.node.memory import find_worker_shortage
+from sentinel_market.node.memory import find_shortage
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.rates import step_price
 from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
@@ -94,8 +94,8 @@ def test_a_pool_takes_the_largest_batch_that_a_pc_with_32_gb_holds() -> None:
     larger = draft_job("4B", batch_size=pool.training.batch_size + 1, **POOL)
     pc = SMALLEST_MACHINES["4B"].model_copy(update={"host_bytes": 27 * 10**9})
 
-    assert find_worker_shortage(pool, pc) is None
-    assert find_worker_shortage(larger, pc)
+    assert find_shortage(pool, pc, "worker") is None
+    assert find_shortage(larger, pc, "worker")
     assert draft_job("4B").training.batch_size > pool.training.batch_size >= 32
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.estimates.memory import RESIDENT
-from sentinel_market.node.memory import find_judge_shortage, find_worker_shortage, list_memory_plans
+from sentinel_market.node.memory import find_judge_shortage, find_shortage, list_memory_plans
 from sentinel_market.protocol.costs import storage
 from sentinel_market.protocol.job import JobSpec, PortableSection
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -96,7 +96,7 @@ def test_a_worker_holds_one_stage_and_a_verifier_or_a_judge_all(plan: JobPlan) -
     assert device_bytes(with_adamw, is_verifier=False) - worker_bytes == pytest.approx(moments_bytes / STAGES, rel=0.02)
     assert device_bytes(with_adamw, is_verifier=True) - verifier_bytes == pytest.approx(moments_bytes, rel=0.02)
     small = plan.workload.worker.model_copy(update={"gpu_bytes": worker_bytes})
-    assert find_worker_shortage(spec, small) is None
+    assert find_shortage(spec, small, "worker") is None
     assert "GPU memory" in str(find_judge_shortage(spec, small))
 
 
@@ -130,3 +130,9 @@ def test_the_storage_has_a_message_for_each_stage_and_step_and_no_tensors(plan: 
     assert storage.plan_storage(larger).worker.messages == planned.worker.messages
     assert storage.plan_storage(larger).worker.size == pytest.approx(planned.worker.size, rel=0.01)
     assert storage.worker_disk_bytes(spec) < storage.worker_disk_bytes(in_one_stage(spec)) / 2
+
+
+def test_a_short_round_leaves_a_quarter_for_the_upload_of_its_stages() -> None:
+    short = plan_job(make_request(local_steps=2, batch_size=4))
+    assert short.workload.exchange_seconds > short.workload.step_seconds
+    assert short.spec.rounds.seconds >= 4 * short.workload.exchange_seconds

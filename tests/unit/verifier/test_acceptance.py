@@ -97,3 +97,12 @@ def test_jobs_are_queued_by_the_time_at_which_their_first_replica_was_complete()
     assert queue_position(job) == (11, 1)
     assert queue_position(accepted_job([0], stages=2)) == (math.inf, 1)
     assert queue_position(replace(job, closes_at=0)) == (math.inf, 1)
+
+
+@pytest.mark.parametrize(("eval_sequences", "is_refused"), [(80, False), (81, True)])
+def test_a_job_may_evaluate_as_many_sequences_as_it_trains_on(eval_sequences: int, is_refused: bool) -> None:
+    spec = make_spec(steps=10_000, round_steps=10)
+    spec = replace(spec, training=replace(spec.training, batch_size=8, eval_steps=1, eval_sequences=eval_sequences))
+
+    with pytest.raises(ConfigError, match="--eval-steps") if is_refused else nullcontext():
+        require_fair_terms(spec, accepted_job().terms, gas_price=0, hourly_price=0)
