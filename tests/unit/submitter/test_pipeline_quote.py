@@ -133,6 +133,6 @@ def test_the_storage_has_a_message_for_each_stage_and_step_and_no_tensors(plan: 
 
 
 def test_a_short_round_leaves_a_quarter_for_the_upload_of_its_stages() -> None:
-    short = plan_job(make_request(local_steps=2, batch_size=4))
+    short = plan_job(make_request(local_steps=2, batch_size=4, steps=40))
     assert short.workload.exchange_seconds > short.workload.step_seconds
     assert short.spec.rounds.seconds >= 4 * short.workload.exchange_seconds
