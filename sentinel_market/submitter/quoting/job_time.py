@@ -23,8 +23,8 @@ from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.pay_waits import count_replays, count_rounds, list_priced_staffings
 from sentinel_market.submitter.quoting.traffic import boundary_bytes_of, count_neighbours, state_bytes, update_bytes
 
-FIXED_STEP_SECONDS: Final = 0.1
-"""What a step takes beyond its FLOPs, such as the calls to the job's process. It dominates in a tiny model."""
+FIXED_STEP_SECONDS: Final = 0.02
+"""What a step takes beyond its FLOPs, such as the calls to the job's process, as measured with a model of width 16."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """The round trips to pass a tensor to the next stage."""
 _ROUND_TRIPS_PER_RECORD: Final = 10
