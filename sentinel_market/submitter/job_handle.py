@@ -439,7 +439,8 @@ def raise_if_failed(
         )
     if history and history.verdict.distrusts_model:
         details = f" The verifier says: {history.failure}" if history.failure not in history.verdict.reason else ""
-        raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip("."))
+        advice = "; use a lower --learning-rate, or more --local-steps" if job.payroll.damaged else ""
+        raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip(".") + advice)
     verdict = judge_job(job)
     if verdict.distrusts_model:  # The history is missing or behind, because the coordinator is away.
         raise NoSuccessError(f"job {job.number} is {verdict.describe()}")

@@ -243,7 +243,7 @@ def test_damage_without_held_steps_leads_to_the_best_checkpoint(
     release_all(job.id, sam.verifier)
     monkeypatch.setattr(sam.client, "post", Mock(return_value=handle))
 
-    with pytest.raises(NoSuccessError, match="damaged"):
+    with pytest.raises(NoSuccessError, match=r"damaged.*lower --learning-rate"):
         train_on_network(sam.client, quote, FOLDER, terminal=Terminal())
 
     sam.market.wait_until(lambda: "after step 1" in run_job_command("show"))
