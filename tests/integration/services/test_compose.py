@@ -76,6 +76,12 @@ def is_healthy(http: httpx.Client, url: str) -> bool:
     return False
 
 
+def count_posts(http: httpx.Client, url: str) -> float:
+    """Return the messages that a coordinator has taken into any feed."""
+    pattern = r'method="POST",route="/jobs/\{job\}/feed",status="204"\} (\S+)'
+    return sum(map(float, re.findall(pattern, http.get(f"{url}/metrics").text)))
+
+
 def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
     localnet: LocalNet, postgres: Postgres, seaweed: Seaweed, tmp_path: Path
 ) -> None:
@@ -120,15 +126,19 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         verifier = market.start_verifier().party
         market.start_worker(slot=0)
         market.start_worker(slot=1)
-        spec = make_spec(load_test_model(write_model(tmp_path / "model")), steps=16, stages=2)
+        model = load_test_model(write_model(tmp_path / "model"))
+        pipeline = make_spec(model, steps=4, stages=2)  # Its stages must meet at one relay.
+        assert_complete(market, pipeline, market.wait_for_end(market.post(pipeline, verifier)))
+
+        earlier_posts = {own_url: count_posts(http, own_url) for own_url in coordinators}
+        spec = make_spec(model, steps=40)
         job_id = market.post(spec, verifier)
         market.wait_for_steps(job_id, 2)
-        for own_url in coordinators:
-            assert 'method="POST",route="/jobs/{job}/feed",status="204"' in http.get(f"{own_url}/metrics").text
+        busiest = max(coordinators, key=lambda own_url: count_posts(http, own_url) - earlier_posts[own_url])
         large_blob = secrets.token_bytes(4 << 20)
         uploader = stack.enter_context(market.connect(verifier))  # The submitter's quota has no room for it.
         digest = uploader.put_blob(job_id, large_blob)
-        next(iter(coordinators.values())).kill()
+        coordinators[busiest].kill()
         assert not market.job(job_id).has_ended
 
         records = market.wait_for_end(job_id)
