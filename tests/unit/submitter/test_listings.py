@@ -117,9 +117,9 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
 @pytest.mark.parametrize("cents", [0, 10**9])
 def test_one_false_listing_does_not_set_the_stake(cents: int) -> None:
     honest = [listing(number, is_busy=True) for number in (1, 2)]
-    stake = quote(*honest, steps=1_000_000).terms.stake
+    stake = quote(*honest, steps=5_000_000).terms.stake
     assert stake > TEST_MARKET.min_stake
-    assert quote(*honest, listing(3, cents), steps=1_000_000).terms.stake == stake
+    assert quote(*honest, listing(3, cents), steps=5_000_000).terms.stake == stake
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

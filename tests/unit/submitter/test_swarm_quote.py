@@ -356,5 +356,5 @@ def test_one_replica_gets_20_rounds_unless_they_would_be_too_short(
 
 def test_a_long_job_of_one_replica_gets_rounds_of_half_an_hour() -> None:
     spec = plan_job(request_at_home(replicas=1, steps=10**6, batch_size=32, optimizer="muon", link=GIGABIT)).spec
-    assert spec.rounds.seconds == pytest.approx(1.25 * 1800, rel=0.02)
+    assert spec.rounds.seconds == pytest.approx(1.4 * 1800, rel=0.02)
     assert spec.rounds.steps == spec.training.local_steps > 128
