@@ -204,6 +204,7 @@ def test_a_repeated_command_pays_once_although_other_machines_are_online(
     posted, wallet = sam.client.job(1).history().spec, sam.wallet()
 
     sam.publish(sam.worker, "worker", uplink=10**10)
+    sam.publish(sam.verifier, "verifier", uplink=10**10)
     sam.market.wait_until(lambda: sam.quote().spec.training != posted.training)
     assert "sentinel job watch 1" in interrupted(*TUNE, code=2)
     assert sam.market.chain.market.job_count() == 1
@@ -367,7 +368,7 @@ def test_a_follower_reports_while_the_chain_fails(sam: Submitter, monkeypatch: p
 
 
 def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: Callable[..., str]) -> None:
-    assert sam.client.identity.account in sentinel(*TUNE, "--steps", "1000000", code=2)
+    assert sam.client.identity.account in sentinel(*TUNE, "--price", "1000", "--stake", "1", code=2)
     assert "no jobs yet" in sentinel("job", "list")
     output = interrupted(*TUNE)
     for command in ("watch 1", "pull 1 model", "close 1"):

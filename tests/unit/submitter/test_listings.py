@@ -163,7 +163,7 @@ def test_a_very_slow_worker_is_not_chosen_even_if_it_is_free() -> None:
 @pytest.mark.slow
 def test_a_few_false_speeds_do_not_block_the_quote() -> None:
     """The liar's speed calls for rounds in which the verifier cannot audit the given local steps."""
-    request = make_portable_request(batch_size=8, local_steps=5)
+    request = make_portable_request(batch_size=7, local_steps=6)
     verifier, honest, *_ = request.market.online
     liar = listing(50, 0, kind="24gb", classes=honest.machine.classes, portable_flops=10**17, uplink=10**9)
     with pytest.raises(ConfigError, match="for an audit"):
