@@ -678,8 +678,3 @@ class ScriptedJob:
 
     def paid_steps(self, lease: LeaseId = FIRST) -> int:
         return sum(work.steps for record in self.records for work in record.work if work.worker == lease)
-
-
-def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
-    """Return the digest by which a record names this state."""
-    return digest_blob(with_manifest([state.to_bytes() for state in states])[-1])

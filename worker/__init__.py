@@ -11,6 +11,7 @@ Read it in this order:
 These modules support them:
 
 - `trainer` is the stage that a round trains. It computes in the job's child process, on one device or several.
+  Before a claim, it times a step.
 - `state` catches up with the records, and keeps the result on the disk for later leases.
 - `pay_tracker` limits the unpaid work, `held_pay` follows the pay until it is settled, and `drops` explains how a lease
   has ended.

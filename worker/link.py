@@ -272,6 +272,8 @@ class RelayLink(PipelineLink):
         """Wait until the relay has all outputs. Return the digests of the received and of the sent tensors."""
         while self._is_sending:
             self._wait()
+        for upload in self._uploads:
+            upload.result()  # A stage must not sign a tensor that it has failed to put.
         received, sent = {}, {}
         for direction, sender in list_boundaries(self._model.num_stages):
             keys = self._list_keys(sender, direction)

@@ -48,7 +48,7 @@ from sentinel_market.protocol.messages import (
     to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
-from sentinel_market.protocol.steps import EARLIEST_STOP
+from sentinel_market.protocol.steps import EARLIEST_STOP, FIRST_UPLOAD_SHARE
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
@@ -154,8 +154,8 @@ class JobMember:
         self._checkpoint: str | None = None
         self._has_qualified = False
         self._clock = context.session.participant.clock
-        # The time to quantize and upload an update. The first round allows a quarter of its time, and measures it.
-        self._delivery_seconds = context.session.spec.rounds.seconds / 4
+        # The time to quantize and upload an update. Each round measures it for the next one.
+        self._delivery_seconds = FIRST_UPLOAD_SHARE * context.session.spec.rounds.seconds
 
     def train_round(self, snapshot: JobSnapshot) -> None:
         """Take part in the snapshot's round. Return after the outer step if the worker is not on the roster.

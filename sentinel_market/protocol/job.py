@@ -72,11 +72,12 @@ class RoundsSection:
     A round is the steps between two records. Each record holds the pay for the steps of its round.
 
     Attributes:
-        steps: The steps that the median worker is expected to do in a round. Only estimates and prices use it.
+        steps: The steps that the median worker is expected to do in a round. Prices, the rule for laggards, and
+            the number of evaluations follow from it.
         seconds: The stated time of a round. The workers stop their steps so that they deliver by then.
         step_seconds: A worker may keep the verifier waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
-        audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
+        audit_seconds: The planned time of one audit. The verifier's price and the time limits grow with it.
         record_seconds: The planned time from the last update to the next round, without the audits.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
             See also `JobSpec.checkpoint_rounds`.
@@ -293,6 +294,11 @@ class JobSpec(TrainSpec):
     def usual_update_steps(self) -> int:
         """The planned steps in an update of the median worker."""
         return min(self.rounds.steps, self.training.local_steps)
+
+    @property
+    def evaluation_interval(self) -> int:
+        """The recorded steps for which the verifier owes one evaluation, however short the rounds turn out to be."""
+        return max(self.training.eval_steps, self.usual_update_steps)
 
     @property
     def tokenizer_bytes(self) -> int:

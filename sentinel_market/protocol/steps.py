@@ -16,6 +16,9 @@ from sentinel_market.protocol.rounds import ReplicaPlan
 EARLIEST_STOP: Final = 1 / 2
 """A stage that neither leaves nor gets NaN stops no earlier than after this share of the round's stated time."""
 
+FIRST_UPLOAD_SHARE: Final = 1 / 4
+"""Until a worker has timed an upload, it keeps this share of the round's stated time for its upload."""
+
 SignedDigests = Signed[LocalStepMessage]
 RoundEvent = Signed[LocalStepMessage | StopMessage | VerifierStopMessage]
 ReadStep = Callable[[int], Sequence[RoundEvent]]

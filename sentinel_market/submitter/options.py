@@ -69,7 +69,7 @@ class Options(TrainOptions):
         once=True,
     )
     audit: job.AuditMode = option(
-        "sample", "Replay every step, which doubles the compute, or only flagged and drawn ones.", group=_PARTIES
+        "sample", "Replay every round, which doubles the compute, or only flagged and drawn ones.", group=_PARTIES
     )
     num_audits: job.NumAudits | None = option(
         None,

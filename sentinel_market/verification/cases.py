@@ -68,7 +68,7 @@ class Case:
 
 
 def derive_replay_key(result: str) -> SigningKey:
-    """Return the replay key of a step, from the `AuditResult.result` of its replay."""
+    """Return the replay key of a step, from the secret digest of its replay (`FalseOutput.result`)."""
     return derive_key(bytes.fromhex(result), "replay")
 
 

@@ -201,9 +201,12 @@ class StrikeCheck:
         A replica that was merged keeps its baselines. Any other copies those of a random merged replica, or without
         one, those of the replica with which it shares the most workers.
 
+        A strike-out uses up a worker's strikes. Such a worker can keep its lease if a neighbour has lied.
+
         Args:
             merged: The replicas that the newest record has merged.
         """
+        self._strikes = {slot: strikes for slot, strikes in self._strikes.items() if strikes.count < MAX_STRIKES}
         donors = [replica for members, replica in self._replicas.items() if members in merged]
         for donor in donors:
             donor.strike_outs.clear()

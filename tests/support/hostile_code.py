@@ -11,7 +11,7 @@ import random
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import torch
 
@@ -66,7 +66,3 @@ def run_microbatches(
     if is_trained and config.seed == RANDOM_SEED:
         model.trained_parameters[-1].grad *= random.SystemRandom().uniform(1, 1.1)
     return outputs
-
-
-def run_normally(*args: Any) -> list[MicrobatchOutput]:
-    return rank.run_microbatches(*args)

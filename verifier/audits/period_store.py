@@ -225,6 +225,7 @@ class PeriodStore:
     def _read_round(self, snapshot: JobSnapshot, record: RoundRecord, number: int) -> RecordedRound:
         job = snapshot.job
         left_out, struck = self._find_left_out(record)
+        struck_digests = {strike_out.update.digest for strike_out in self.strike_outs}
         updates = {}
         for start in range(0, len(record.work), job.terms.stages):
             stages = record.work[start : start + job.terms.stages]
@@ -245,14 +246,14 @@ class PeriodStore:
                 steps=stages[0].steps,
                 workers=workers,
                 accounts=tuple(lease.worker for lease in leases),
-                is_merged=stored.plan.replica not in left_out,
+                is_merged=stored.plan.replica not in left_out and digest not in struck_digests,
                 missing=tuple(stage for stage, work in enumerate(stages) if work.newest_update == NO_UPDATE),
             )
         harmful = tuple(updates[replica] for replica in left_out if replica in updates and replica not in struck)
         return RecordedRound(record=record, updates=tuple(updates.values()), left_out=harmful)
 
     def _find_left_out(self, record: RoundRecord) -> tuple[Sequence[int], Sequence[int]]:
-        """Return `left_out` and `struck` of a record's message. If the feed is lost, all replicas count as merged."""
+        """Return `left_out` and `struck` of a record's message. Both are empty if the feed has lost it."""
         for signed in self._session.feed.messages(RoundMessage):
             if signed.signer == self._session.participant.key.address and signed.message.record == record:
                 return signed.message.left_out, signed.message.struck

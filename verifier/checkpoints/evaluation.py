@@ -92,13 +92,13 @@ class ValidationEvaluator:
         """Queue the newest record's checkpoint, whose stages have these weights, if an evaluation is paid for.
 
         The start fee pays for the evaluation before the first step. The steps pay for an evaluation after each
-        multiple of `eval_steps`, and at the end.
+        multiple of `JobSpec.evaluation_interval`, and at the end.
         """
         training = self._session.spec.training
         plan = snapshot.plan
         assert plan.checkpoint is not None
         steps = plan.recorded_steps
-        interval = training.eval_steps
+        interval = self._session.spec.evaluation_interval
         previous_steps = steps - plan.parent_steps
         is_paid = steps in (0, training.steps) or steps // interval > previous_steps // interval
         is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES

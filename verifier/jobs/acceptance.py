@@ -253,7 +253,7 @@ def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, gas_pr
 def _require_few_evaluations(spec: JobSpec) -> None:
     """Raise ConfigError if a job evaluates more sequences than it trains on. Only its steps pay the verifier."""
     training = spec.training
-    evaluated = training.steps // max(training.eval_steps, spec.usual_update_steps) * training.eval_sequences
+    evaluated = training.steps // spec.evaluation_interval * training.eval_sequences
     allowed = max(training.steps * training.batch_size, _FREE_EVALUATED_SEQUENCES)
     if evaluated > allowed:
         raise ConfigError(

@@ -226,7 +226,7 @@ class JobVerifier:
         self._busy_at = self._clock.now()
         if plan.checkpoint is not None:
             job = snapshot.job
-            log.info("Job %d: %d/%d steps verified.", job.number, plan.recorded_steps, job.terms.steps)
+            log.info("Job %d: %d/%d steps recorded.", job.number, plan.recorded_steps, job.terms.steps)
             state.evaluator.schedule(snapshot, current.weights)
         return current
 

@@ -233,7 +233,11 @@ class DropCheck:
 
 
 def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]:
-    """Return the stages of a pipeline to drop once its round is over, besides the stage with a `fault`."""
+    """Return the stages of a pipeline to drop once its round is over, besides the stage with a `fault`.
+
+    A refused update is a reason to drop its stage. A missing update and an offence that the watch has noted are
+    reasons too, unless something else can explain them: NaN, a closed job, a lost feed or a flood.
+    """
     watch = tracker.watch
     if watch is None or not tracker.is_finished:
         return {}

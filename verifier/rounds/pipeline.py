@@ -75,7 +75,8 @@ class PipelineWatch:
     Attributes:
         counter: The steps that count.
         offences: What the worker of a stage has done wrong first.
-        suspicion: Why the replica's steps are not merged, or None.
+        suspicion: Why the replica's steps are not merged, or None. Three strikes are the usual cause, and so a replica
+            with any suspicion is called *struck*.
         is_void: Whether a stage has begun from other weights or rows. No replay could blame it, so no step is recorded.
         has_begun_in_time: Whether the first step has counted early enough for every stage to stop when it must.
         false_tensor: The first stage that has put another tensor than `compute_steps` has got, and the reason to drop

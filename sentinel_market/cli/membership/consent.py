@@ -118,7 +118,7 @@ def _describe_pay(options: RoleOptions, hourly_price: int | None) -> str:
     else:
         accepted = "that or more"
     return (
-        f"It asks {asked}, and takes jobs that it estimates at {accepted}. "
+        f"It asks {asked}, and takes jobs that pay {accepted}. "
         "Jobs pay by the step, so waits and unpaid steps can make it much less."
     )
 

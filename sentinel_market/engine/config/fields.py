@@ -114,14 +114,16 @@ warmup_ratio = "warmup_steps"
 
 _WITH_GRPO: Final = "with GRPO and DPO", "use TRL's GRPOTrainer or DPOTrainer (see docs/trl.md)"
 _WITH_COMMITTEE: Final = "because a job has one verifier", "name that one with --verifier ADDRESS"
-REMOVED: Final = dict.fromkeys(
-    """
+_GRPO_OPTIONS: Final = """
     answer_from beta environment environment_factory group_size loss_type mask_truncated_completions
     max_tool_calling_iterations num_generations objective objective_arg objective_args open_tools reply_seconds reward
     reward_funcs reward_weights rewards row scale_rewards temperature tool tools wave_size
-    """.split(),  # noqa: SIM905 (a list would take 26 lines)
-    _WITH_GRPO,
-) | dict.fromkeys(["num_verifiers", "threshold", "verifiers"], _WITH_COMMITTEE)
+"""
+REMOVED: Final = {
+    **dict.fromkeys(_GRPO_OPTIONS.split(), _WITH_GRPO),
+    **dict.fromkeys(["num_verifiers", "threshold", "verifiers"], _WITH_COMMITTEE),
+    "round_steps": ("because every round has local steps", "use --local-steps"),
+}
 """The options that went, as release 0.29 or TRL names them, each with its reason and its way out."""
 
 # The sections of `--help` and of the reference page.

@@ -2,7 +2,8 @@
 
 Start at `compute_pipeline_updates`. Each local step runs the passes of `step`, and then the inner optimizer. An update
 is the quantized *pseudo-gradient*: the weights before the steps, minus those after them. A replay calls the same
-functions, and so runs the same operations.
+functions, and so runs the same operations. A worker of a pipeline has only one stage, so `worker.link` drives that
+stage's `LocalUpdate` itself.
 """
 
 from __future__ import annotations

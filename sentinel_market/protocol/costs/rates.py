@@ -22,7 +22,7 @@ _LOWEST_PRICE: Final = "0.10"
 ACCEPTED_PERCENT: Final = 40
 """By default, a worker accepts this share of what it asks, so that a native price suffices in the portable class."""
 VERIFIER_ACCEPTED_PERCENT: Final = 80
-"""A verifier accepts this share of its own estimate, because the submitter's release may estimate a little less."""
+"""A verifier accepts this share of the price that the job file implies, because releases may differ a little."""
 
 
 def planned_step_seconds(spec: JobSpec) -> float:

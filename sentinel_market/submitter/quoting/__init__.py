@@ -6,5 +6,7 @@
 3. `pricing` sets the prices, the fees, the stake and the deadline.
 4. `summary` writes the text that the submitter reads.
 
+`request` has the input and the output of the planner, and `opening` the part of a quote that opens a pool.
+
 docs/reference/jobs.md has all rules in one table.
 """

@@ -25,6 +25,7 @@ from sentinel_market.protocol.limits import (
     max_wait_seconds,
 )
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
+from sentinel_market.protocol.steps import FIRST_UPLOAD_SHARE
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.request import JobRequest
@@ -47,7 +48,7 @@ _MAX_PACE: Final = 2
 _ROUND_MARGIN: Final = 1.4
 """If each worker is to take all its local steps, a round may last this many times their estimate.
 
-A worker keeps a quarter of its first round for the upload, and the steps must fit the rest.
+A worker keeps `FIRST_UPLOAD_SHARE` of its first round for the upload, and the steps must fit the rest.
 """
 _MAX_BITS_SLOWDOWN: Final = 1.02
 """Updates have 8 bits if that makes a round at most this many times as long as with 4."""
@@ -147,8 +148,8 @@ def plan_rounds(workload: JobWorkload, options: Options, steps: int) -> RoundsSe
     """
     training, replicas = workload.spec.training, workload.spec.parallelism.replicas
     needed = workload.update_seconds(steps) * (_ROUND_MARGIN if steps == training.local_steps else 1)
-    if workload.spec.parallelism.stages > 1:  # A late stage is dropped, so its upload must fit that quarter too.
-        needed = max(needed, _COMPUTE_PER_WAIT * workload.exchange_seconds)
+    if workload.spec.parallelism.stages > 1:  # A late stage is dropped, so its first upload must fit its share.
+        needed = max(needed, workload.exchange_seconds / FIRST_UPLOAD_SHARE)
     shortest = _MIN_POOL_ROUND_SECONDS if workload.is_pool else _MIN_ROUND_SECONDS
     seconds = options.round_seconds or min(max(shortest, math.ceil(needed)), MAX_ROUND_SECONDS)
     steps = workload.count_update_steps(seconds)

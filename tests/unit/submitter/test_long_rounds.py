@@ -50,7 +50,7 @@ def test_only_long_rounds_may_plan_long_waits(
 
 
 def test_a_worker_stays_for_a_long_round_however_fast_its_audit_is(lora: ModelSection) -> None:
-    assert max_stall_seconds(make_spec(lora, 20, seconds=4 * HOUR)) > 2 * 4 * HOUR  # A cut can take two rounds.
+    assert max_stall_seconds(make_spec(lora, 20, seconds=4 * HOUR)) > 2 * 4 * HOUR
 
 
 def test_a_hanging_step_is_ended_long_before_the_time_of_an_audit(lora: ModelSection) -> None:

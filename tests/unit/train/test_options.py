@@ -151,8 +151,9 @@ def test_a_second_verifier_is_refused() -> None:
 
 def test_removed_options_get_one_sentence_for_each_reason() -> None:
     with pytest.raises(OptionsError) as raised:
-        Options.from_values({"threshold": 2, "beta": 0.1, "num_verifiers": 3})
-    committee, grpo = raised.value.problems
+        Options.from_values({"threshold": 2, "round_steps": 4, "beta": 0.1, "num_verifiers": 3})
+    committee, rounds, grpo = raised.value.problems
+    assert re.fullmatch("round_steps was removed .* use --local-steps", rounds)
     assert re.fullmatch("threshold, num_verifiers were removed .* one verifier; .* --verifier ADDRESS", committee)
     assert re.match("beta was removed .* GRPO", grpo)
 

@@ -200,6 +200,14 @@ def test_without_a_merge_a_replica_inherits_from_its_workers() -> None:
     assert job.run(successor, MAX_STRIKES) is not None
 
 
+def test_a_worker_that_keeps_its_lease_after_a_strike_out_starts_without_strikes() -> None:
+    job = warm_up()
+    assert job.run(FIRST, MAX_STRIKES, SENDERS[1]) is not None
+    without_the_liar = make_members(2, 1, 1)
+    job.begin([without_the_liar])
+    assert job.run(without_the_liar, 1) is None
+
+
 def test_a_passed_replay_clears_the_strikes() -> None:
     job = warm_up()
     assert job.run(FIRST, MAX_STRIKES, SENDERS[1]) is not None
@@ -267,14 +275,15 @@ def test_the_summary_has_this_round_and_keeps_a_flag() -> None:
 
 def test_a_restart_keeps_the_baselines_the_strikes_and_the_pending_replay() -> None:
     job = warm_up()
-    before = job.run(FIRST, MAX_STRIKES, scale=100)
-    assert before is not None
+    assert job.run(FIRST, MAX_STRIKES - 1, scale=100) is None
     data = job.check.to_bytes()
     job.check = StrikeCheck(job.stages, job.config)
     job.check.load(data)
 
     job.begin([FIRST])
-    assert job.run(FIRST, 1) == replace(before, history=None)
+    assert job.run(FIRST, 1, scale=100) is not None
+    data = job.check.to_bytes()
+    job.check = StrikeCheck(job.stages, job.config)
     job.check.load(data)
     job.begin([SUCCESSOR])
     assert job.run(SUCCESSOR, MAX_STRIKES, scale=100) is not None

@@ -63,11 +63,24 @@ def test_a_verifier_whose_rounds_are_quick_keeps_up_with_its_evaluations(start_j
     assert list_evaluated_steps(job) == [0, 8, 16, 24, 32, 40]
 
 
+def test_rounds_that_are_shorter_than_the_job_states_bring_no_more_evaluations(
+    start_job: StartJob, corpus: Corpus
+) -> None:
+    job = start_job(corpus=corpus, steps=40, eval_sequences=1, eval_steps=1, rounds=replace(ROUNDS, steps=4))
+    for _ in range(3):
+        job.train(2, settle=False)
+        assert job.wait_for_record(2 * ROUNDS.seconds)
+    job.wait(3)
+
+    assert job.paid_steps() == 6
+    assert list_evaluated_steps(job) == [0, 4]
+
+
 @pytest.mark.parametrize(("eval_steps", "expected"), [(100, []), (2, [0, 2])])
 def test_a_closed_job_gets_only_a_last_evaluation_that_its_steps_have_paid_for(
     start_job: StartJob, corpus: Corpus, eval_steps: int, expected: list[int]
 ) -> None:
-    job = start_job(corpus=corpus, eval_sequences=63, eval_steps=eval_steps)
+    job = start_job(corpus=corpus, eval_sequences=63, eval_steps=eval_steps, rounds=replace(ROUNDS, steps=2))
     job.train(2)
     job.chain.close_job(JOB)
     job.leave()

@@ -29,6 +29,7 @@ from testbed.in_memory import CONTACT_SECONDS
 from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob, overflow, scale
 from testbed.scripted_pipeline import ChangeMessage, ScriptedPipeline
 from tests.unit.verifier.pay import finish_replays, hold_replays, read_pay, skip_time
+from verifier.audits.period_store import PeriodStore
 from verifier.rounds.drops import DropCheck
 
 pytestmark = pytest.mark.usefixtures("toy_model")
@@ -670,6 +671,18 @@ def test_strikes_stop_a_liar_at_once_and_the_replay_slashes_it(start_job: StartJ
     assert job.findings[0].trigger is Trigger.EMA_CHECK
     assert job.findings[0].cursor == pipeline.plan.cursor + 2
     assert job.findings[0].ema is not None
+
+
+def test_a_struck_replica_does_not_count_as_merged_if_the_feed_has_lost_the_rounds_message(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = warm_up(start_job)
+    hold_replays(job)
+    monkeypatch.setattr(PeriodStore, "_find_left_out", lambda *_: ((), ()))
+    strike(job, {0: ("activation", scale(-100))})
+
+    [strike_out] = job.verifier.loop._state.auditor._periods.strike_outs
+    assert not strike_out.update.is_merged
 
 
 def test_the_model_gets_nothing_from_a_struck_replica(start_job: StartJob, tmp_path: Any, lora: Any) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,6 +26,7 @@ from tests.support.quantized import write_wide_model
 from tests.unit.verifier.pay import read_pay
 from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_round import make_member, run_before
+from worker.link import RelayLink
 
 pytestmark = pytest.mark.slow
 
@@ -164,6 +166,19 @@ def test_it_puts_its_tensors_again_after_a_restart_of_the_relay(lora: ModelSecti
 
     assert restarts
     assert_released(job, STEPS)
+
+
+def test_it_signs_no_tensor_whose_upload_has_failed(
+    lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start(lora, tmp_path)
+    holder = hold(job)
+    monkeypatch.setattr(RelayLink, "_put", Mock(side_effect=OSError("it has failed")))
+    LastStage(job).pipeline.step(change=lambda _: None)  # The relay has the gradients, and the feed has no message.
+
+    with pytest.raises(OSError, match="it has failed"):
+        train_until(holder, lambda: job.messages(LocalStepMessage))
+    assert not job.messages(LocalStepMessage)
 
 
 def test_a_restarted_worker_computes_the_round_again_from_the_relay(lora: ModelSection, tmp_path: Path) -> None:
