@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import get_args
 
 import torch
@@ -43,6 +43,8 @@ def check_origin(stage: object, direction: object, worker: object, microbatch: o
     parts = microbatch if isinstance(microbatch, tuple) else (microbatch,)
     if any(isinstance(part, Tensor) for part in parts):  # Equal tensors are different keys of a dict.
         raise TypeError(f"microbatch must hold no tensor, but got {microbatch!r}; convert it with int()")
+    if not all(isinstance(part, Hashable) for part in parts):
+        raise TypeError(f"microbatch must be hashable, but got {microbatch!r}; pass a number or a tuple")
 
 
 def check_tensors(tensor: object, extras: Mapping[str, object], metrics: Sequence[Metric]) -> None:

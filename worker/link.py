@@ -329,7 +329,11 @@ class RelayLink(PipelineLink):
             self._put([key for key in list(self._sent) if not digests.find(key.stage, key.direction, key.microbatch)])
 
     def _get(self, key: TensorKey) -> _Received | None:
-        """Wait for a neighbour's tensor, and decode it. A malformed tensor is treated as if it never arrived."""
+        """Wait for a neighbour's tensor, and decode it.
+
+        A malformed tensor is treated as if it never arrived, and is asked for again. After a restart of the relay,
+        its sender can replace it, and the verifier would then blame this stage for the stall.
+        """
         config = self._config
         shape = boundary_shape(self._model, self._batch.microbatches[key.microbatch])
         max_bytes = max_tensor_bytes(self._session.spec)
@@ -343,6 +347,6 @@ class RelayLink(PipelineLink):
             except CoordinatorUnavailableError:
                 self._closed.wait(RETRY_SECONDS)
             except MalformedError as error:
-                log.warning("Stage %d has sent a malformed tensor: %s.", key.stage, error)
-                return None
+                self._warnings.warn(f"Stage {key.stage} has sent a malformed tensor: {error}")
+                self._closed.wait(RETRY_SECONDS)
         return None

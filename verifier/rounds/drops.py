@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import Job, Lease, LeaseId
@@ -120,6 +121,8 @@ class DropCheck:
         if tracker.has_lost_steps:
             droppable.clear()
         deadline = self._find_deadline(worker, tracker.progress_marker, has_left=job.is_closed or not is_staffed)
+        if tracker.has_counted_steps and tracker.is_stepping and not tracker.is_relay_full:
+            deadline = min(deadline, self._find_step_deadline(worker, tracker), key=attrgetter("seconds_left"))
         wait = Wait(worker=worker, message=tracker.progress_marker, deadline=deadline, can_blame=worker in droppable)
         if tracker.has_counted_steps:  # Whoever has left, the other stages get their time to deliver.
             return wait
@@ -166,7 +169,9 @@ class DropCheck:
         """
         wait = self.find_wait(tracker)
         if tracker.has_counted_steps:
-            return self._check_stalled_pipeline(tracker, wait)
+            if wait is not None and wait.is_overdue:  # The record then waits for the other stages' updates.
+                tracker.give_up_awaited(Reason(cause=wait.deadline.cause))
+            return Status.INCOMPLETE
         if wait is None or not wait.is_overdue or tracker.has_tried_awaited_step:
             return Status.INCOMPLETE
         if not self._may_be_job_fault(tracker, wait):
@@ -175,21 +180,6 @@ class DropCheck:
         if any(other and not other.is_overdue for other in map(self.find_wait, self._trackers)):
             return Status.INCOMPLETE
         return tracker.try_awaited_step()
-
-    def _check_stalled_pipeline(self, tracker: ReplicaTracker, wait: Wait | None) -> Status:
-        """Give up an overdue stage of a pipeline with counted steps. The record waits for the other stages' updates."""
-        if wait is None:
-            return Status.INCOMPLETE
-        session = self._context.session
-        allowed = session.spec.rounds.step_seconds + session.participant.chain.network.contact_seconds
-        is_stalled = (
-            tracker.is_stepping
-            and not tracker.is_relay_full
-            and self._clocks.waited(wait.worker, wait.message) > allowed
-        )
-        if wait.is_overdue or is_stalled:
-            tracker.give_up_awaited(Reason(cause=wait.deadline.cause if wait.is_overdue else Cause.TOO_SLOW))
-        return Status.INCOMPLETE
 
     def _find_unwanted_drops(self) -> dict[LeaseId, Reason]:
         """Return the drops of workers that were asked to leave. An unpaid worker gets time, to keep its deposit."""
@@ -230,6 +220,12 @@ class DropCheck:
     def _find_deadline(self, worker: LeaseId, message: Hashable, *, has_left: bool) -> Deadline:
         lease = self._state.snapshot.leases[worker]
         return self._clocks.deadline(lease, message, self._context.presence.statuses, has_left=has_left)
+
+    def _find_step_deadline(self, worker: LeaseId, tracker: ReplicaTracker) -> Deadline:
+        """Return the deadline for a pipeline's next tensor or message, which can come long before the round's end."""
+        session = self._context.session
+        allowed = session.spec.rounds.step_seconds + session.participant.chain.network.contact_seconds
+        return Deadline(allowed - self._clocks.waited(worker, tracker.progress_marker), Cause.TOO_SLOW)
 
 
 def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]:

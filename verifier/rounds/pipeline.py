@@ -298,7 +298,8 @@ class PipelineWatch:
         return digests.uptime + 1 < self._age
 
     def _check_stop(self, stop: StopMessage | VerifierStopMessage) -> None:
-        if not isinstance(stop, StopMessage):
+        # In a void round, a neighbour's false tensor can force an early stop, and no replay would show that.
+        if not isinstance(stop, StopMessage) or self.is_void:
             return
         if stop.has_diverged and not self.counter.num_steps:
             return  # The verifier computes that step itself.

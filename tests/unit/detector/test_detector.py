@@ -377,6 +377,7 @@ def test_a_wrong_setting_is_named(options: dict[str, object]) -> None:
         ({"stage_input": torch.ones(SHAPE).long()}, "stage_input"),
         ({"shape": (-1, 16, 32)}, "-1"),
         ({"microbatch": (0, torch.tensor(1))}, "microbatch"),
+        ({"microbatch": [0, 1]}, "microbatch"),
     ],
 )
 def test_a_mistake_of_the_caller_is_named_and_is_no_strike(options: dict[str, object], named: str) -> None:

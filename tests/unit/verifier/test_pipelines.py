@@ -534,6 +534,28 @@ def test_a_stage_that_begins_from_other_weights_voids_the_round_and_loses_its_de
     assert list_paid(job) == [0, 0, 0]
 
 
+def test_a_stage_that_stops_a_void_round_at_nan_keeps_its_deposit(start_job: StartJob) -> None:
+    job = start_job(**JOB)
+    pipeline = begin(job)
+    pipeline.step(change=change_message(MIDDLE, previous=OTHER_DIGEST))
+    pipeline.stop(0, has_diverged=True)  # The middle stage may have sent a gradient that overflows.
+    job.settle()
+
+    assert job.records[-1].faulty == job.records[-1].dropped == (MIDDLE,)
+
+
+def test_the_status_counts_down_to_the_drop_of_a_stalled_stage(start_job: StartJob) -> None:
+    job = start_job(**JOB)
+    begin(job).step()
+    job.settle()
+    [wait] = job.verifier.loop._round.drops.list_waits()
+
+    job.wait(int(wait.deadline.seconds_left) - 2)
+    assert not job.messages(VerifierStopMessage)
+    job.wait(4)
+    assert job.messages(VerifierStopMessage)
+
+
 @pytest.mark.parametrize("has_liar", [False, True])
 def test_a_report_of_nan_in_the_first_step_is_computed_before_anybody_is_dropped(
     start_job: StartJob, has_liar: bool

@@ -221,6 +221,29 @@ def test_a_malformed_tensor_counts_as_one_that_never_arrives(
     assert not job.messages(LocalStepMessage)
 
 
+def test_it_takes_a_tensor_that_replaces_a_malformed_one_after_a_restart_of_the_relay(
+    lora: ModelSection, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start(lora, tmp_path, rounds=ROUNDS)
+    holder, last = hold(job), LastStage(job)
+    job.workers[LAST].coordinator.put_tensor(JOB, TensorKey(last.pipeline.plan.run, 0, 1, "backward", 0), b"junk")
+    restarts = []
+
+    def restart_once(_: int) -> bool:
+        if restarts:
+            return True
+        if "malformed tensor" in caplog.text:
+            job.storage.restart_relay()
+            job.clock.advance(10)
+            restarts.append(job.clock.now())
+        return False
+
+    last.answers = restart_once
+    holder.train(last.move, make_member(holder))
+
+    assert_released(job, STEPS)
+
+
 def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(lora: ModelSection, tmp_path: Path) -> None:
     """Otherwise a hostile verifier could change the checkpoint, and get a false step from an honest worker."""
     job, true_messages = start(lora, tmp_path), []
