@@ -1,4 +1,4 @@
-# Two coordinators behind one address, on PostgreSQL and S3. docs/operate.md says how to start them.
+# Two coordinators behind one address, on PostgreSQL, S3 and Valkey. docs/operate.md says how to start them.
 name: sentinel
 
 x-s3: &s3
@@ -16,10 +16,12 @@ x-coordinator: &coordinator
     SENTINEL_NETWORK: /run/secrets/network
     SENTINEL_DATABASE: postgresql://sentinel:${POSTGRES_PASSWORD:?}@postgres:5432/sentinel
     SENTINEL_BLOBS: s3://sentinel-blobs/market
+    SENTINEL_RELAY: valkey://:${VALKEY_PASSWORD:?}@valkey:6379
   command: ["--trusted-proxy=172.29.87.0/24"]
   secrets: [network]
   depends_on:
     postgres: {condition: service_healthy}
+    valkey: {condition: service_started}
     bucket: {condition: service_completed_successfully}
 
 services:
@@ -46,6 +48,13 @@ services:
     healthcheck:
       test: ["CMD", "pg_isready", "--host=127.0.0.1", "--username=sentinel"]
       interval: 5s
+
+  valkey:
+    image: valkey/valkey:9.1.0
+    restart: unless-stopped
+    # Tensors live for a minute, so nothing is saved. The memory is 1.5 times the default of --max-relay-gb.
+    command: ["valkey-server", "--requirepass", "${VALKEY_PASSWORD:?}", "--save", "", "--maxmemory", "12g"]
+    ports: ["127.0.0.1:6379:6379"]
 
   seaweedfs:
     image: chrislusf/seaweedfs:4.18

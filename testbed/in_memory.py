@@ -12,7 +12,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore, TensorConflictError
+from sentinel_market.coordinator.storage.relay import (
+    MemoryRelayStore,
+    RelayFullError,
+    Run,
+    ShareFullError,
+    TensorConflictError,
+)
 from sentinel_market.network.transport.client import FeedPage, RequestRefusedError
 from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import JobSpec
@@ -85,6 +91,7 @@ class Storage:
     Attributes:
         uploads: The key and the digest of each upload.
         is_down: Whether no request is answered.
+        is_relay_away: Whether only the requests of the relay fail, as they do without Valkey.
         max_blob_bytes: Larger blobs are refused.
         relay: The tensors of pipelines. It knows no records, so it accepts any run and cursor, and deletes no run.
     """
@@ -97,15 +104,16 @@ class Storage:
     feed: list[Signed[Message]] = field(default_factory=list)
     statuses: dict[str, tuple[Status, float]] = field(default_factory=dict)
     is_down: bool = False
+    is_relay_away: bool = False
     max_blob_bytes: int | None = None
     refusal_status: int = 413
-    relay: RelayStore = field(init=False)
+    relay: MemoryRelayStore = field(init=False)
 
     def __post_init__(self) -> None:
         self.restart_relay()
 
     def restart_relay(self, max_bytes: int = CoordinatorSettings.max_relay_bytes) -> None:
-        self.relay = RelayStore(self.clock.now, max_bytes=max_bytes)
+        self.relay = MemoryRelayStore(self.clock.now, max_bytes=max_bytes)
 
     def lose(self) -> None:
         self.feed_id, self.blobs, self.feed = secrets.token_hex(8), {}, []
@@ -165,27 +173,28 @@ class MemoryCoordinator:
             raise RequestRefusedError(413, f"the limit is {max_tensor_bytes(spec):,}")
         sender = f"{self._key} {key.stage}"
         try:
-            relay.confirm(job_id, key, digest)
-            if not relay.has_key(job_id, key):
-                with relay.reserve(job_id, spec, sender, len(data)):
-                    relay.put(job_id, key, bytes(data), digest=digest, sender=sender)
+            relay.put(Run(job_id, key.run, 0), key, bytes(data), digest=digest, spec=spec, sender=sender)
         except TensorConflictError as error:
             raise RequestRefusedError(409, str(error)) from None
         except RelayFullError as error:
+            if isinstance(error, ShareFullError):
+                relay.note_full(job_id)
             raise RequestRefusedError(429, str(error)) from None
 
     def get_tensor(self, job_id: str, key: TensorKey, *, max_bytes: int, wait: float = 0.0) -> bytes | None:
         self._require_valid(key)
-        data = self._storage.relay.get(job_id, key)
-        if data is not None and len(data) > max_bytes:
+        size = self._storage.relay.get_size(job_id, key)
+        if size is not None and size > max_bytes:
             raise MalformedError(f"the tensor is larger than {max_bytes:,} bytes")
-        return data
+        return None if size is None else self._storage.relay.read(job_id, key, start=0, size=size)
 
     def get_relay_digests(self, job_id: str, run: str, cursor: int) -> RelayDigests:
         self._require_valid(TensorKey(run, cursor, 0, "forward", 0))
         return self._storage.relay.get_digests(job_id, run, cursor)
 
     def _require_valid(self, key: TensorKey) -> None:
+        if self._storage.is_relay_away:
+            raise CoordinatorUnavailableError("the relay is away")
         problem = find_key_problem(self._storage.spec, key)
         if problem:
             raise RequestRefusedError(422, problem)
@@ -205,9 +214,9 @@ class MemoryCoordinator:
         message, relay = signed.message, self._storage.relay
         if isinstance(message, LocalStepMessage):
             num_stages = self._storage.spec.parallelism.stages
-            relay.note_step(job_id, message.run, message.cursor, message.worker, num_stages=num_stages)
+            relay.note_step(Run(job_id, message.run, 0), message.cursor, message.worker.slot % num_stages, num_stages)
         elif isinstance(message, StopMessage | VerifierStopMessage):
-            relay.note_stop(job_id, message.run)
+            relay.note_stop(Run(job_id, message.run, 0))
 
     def read_feed(self, job_id: str, *, after: int = 0, topic: str | None = None, **_: object) -> FeedPage:
         storage = self._storage

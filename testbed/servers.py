@@ -1,4 +1,4 @@
-"""Real servers on free ports of this machine: PostgreSQL, SeaweedFS and HAProxy."""
+"""Real servers on free ports of this machine: PostgreSQL, SeaweedFS, Valkey and HAProxy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -18,6 +18,7 @@ from typing import Any
 
 import boto3
 import psycopg
+import valkey
 import yaml
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
@@ -38,6 +39,11 @@ def find_postgres() -> Path | None:
 def find_seaweedfs() -> Path | None:
     """Return the program `weed`."""
     return _find_program("weed")
+
+
+def find_valkey() -> Path | None:
+    """Return the program `valkey-server`."""
+    return _find_program("valkey-server")
 
 
 def find_haproxy() -> Path | None:
@@ -171,3 +177,35 @@ def run_seaweedfs(folder: Path) -> Iterator[Seaweed]:
     with run_server(command, folder / "log", server.is_ready, cwd=folder, env=server.environment):
         server.client.create_bucket(Bucket=server.bucket)
         yield server
+
+
+class Valkey:
+    """Runs the command of compose.yaml. It starts when it is created, and can be killed and started again."""
+
+    def __init__(self, folder: Path) -> None:
+        self.port, self.password = find_free_port(), secrets.token_hex(8)
+        self.url = f"valkey://:{self.password}@{HOST}:{self.port}"
+        self._folder = folder
+        self._running = ExitStack()
+        self.start()
+
+    def start(self) -> None:
+        program = find_valkey()
+        assert program is not None, "Valkey is not installed"
+        command = [program, *read_compose_services()["valkey"]["command"][1:]]
+        command += ["--bind", HOST, "--port", str(self.port), "--requirepass", self.password]
+        server = run_server(command, self._folder / "valkey.log", self._is_ready, cwd=self._folder)
+        self.process = self._running.enter_context(server)
+
+    def close(self) -> None:
+        """Kill the server. It loses all that it has not saved."""
+        self._running.close()
+
+    def execute(self, *command: str | int) -> Any:
+        with valkey.Valkey.from_url(self.url, socket_timeout=60) as client:
+            return client.execute_command(*command)
+
+    def _is_ready(self) -> bool:
+        with suppress(valkey.ConnectionError):
+            return self.execute("PING")
+        return False

@@ -39,6 +39,12 @@ from sentinel_market.utils.startup import end_startup
 )
 @click.option("--blobs", envvar="SENTINEL_BLOBS", metavar="URL", help="s3://BUCKET/PREFIX instead of local files.")
 @click.option(
+    "--relay",
+    envvar="SENTINEL_RELAY",
+    metavar="URL",
+    help="valkey://HOST:PORT instead of memory, for pipelines. If it has a password, set SENTINEL_RELAY instead.",
+)
+@click.option(
     "--max-account-gb",
     default=20_000,
     show_default=True,
@@ -102,6 +108,7 @@ def coordinator(
     directory: Path | None,
     database: str | None,
     blobs: str | None,
+    relay: str | None,
     max_account_gb: int,
     max_job_gb: int,
     max_unaccepted_gb: int,
@@ -120,6 +127,7 @@ def coordinator(
         directory=directory or context.settings.home / "coordinator" / context.reader.label,
         database=database,
         blobs=blobs,
+        relay=relay,
         max_account_bytes=max_account_gb * GB,
         max_job_bytes=max_job_gb * GB,
         max_job_messages=max_job_gb * MESSAGES_PER_GB,

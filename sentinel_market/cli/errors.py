@@ -32,6 +32,7 @@ EXTRAS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("cachetools", "starlette", "uvicorn"), "network"),
     **dict.fromkeys(("boto3", "botocore"), "s3"),
     "psycopg": "postgres",
+    "valkey": "valkey",
     "tensorboard": "tensorboard",
     "wandb": "wandb",
 }

@@ -104,6 +104,7 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option("--behind-proxy", is_flag=True, help="Serve plain HTTP on loopback, for a proxy that terminates TLS.")
 @click.option("--database", metavar="URL", help="The coordinator's PostgreSQL database. [SENTINEL_DATABASE]")
 @click.option("--blobs", metavar="URL", help="The coordinator's s3://BUCKET/PREFIX. [SENTINEL_BLOBS]")
+@click.option("--relay", metavar="URL", help="The coordinator's Valkey server. [SENTINEL_RELAY]")
 @click.option(
     "--store-url",
     metavar="https://HOST[:PORT]|none",

@@ -29,6 +29,7 @@ from sentinel_market.coordinator.services.continuation import run_copies
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.retention import run_retention
 from sentinel_market.coordinator.storage.limits import StorageLimitError
+from sentinel_market.coordinator.storage.relay import RelayUnavailableError
 from sentinel_market.utils.errors import ChainUnavailableError
 
 log = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
     """Create the application.
 
     While it runs, background tasks delete expired data, follow the chain, count audits, and listen for other
-    coordinators' writes to a shared database.
+    coordinators' writes to a shared database or relay.
 
     Args:
         coordinator: The services and the storage that the routes use.
@@ -76,6 +77,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
             asyncio.create_task(run_retention(coordinator)),
             asyncio.create_task(run_copies(coordinator)),
             asyncio.create_task(coordinator.relay.run_cleanup()),
+            asyncio.create_task(coordinator.relay.follow_other_coordinators()),
             asyncio.create_task(coordinator.follow_other_coordinators()),
             asyncio.create_task(coordinator.chain.watcher.run(on_chain_change)),
             asyncio.create_task(coordinator.indexer.run(coordinator.chain.block_seconds)),
@@ -104,6 +106,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
         RequestValidationError,
         StorageLimitError,
         ChainUnavailableError,
+        RelayUnavailableError,
         DatabaseError,
         OSError,
     )
@@ -122,5 +125,7 @@ async def _handle_error(_: Request, error: Exception) -> Response:
         return PlainTextResponse(str(error), 413)
     if isinstance(error, ChainUnavailableError):  # The error may name the RPC endpoint, whose URL can hold a secret.
         return PlainTextResponse("the coordinator cannot read the chain", 503)
+    if isinstance(error, RelayUnavailableError):
+        return PlainTextResponse(f"the relay is away ({error}); send this again later", 503)
     log.error("The storage has failed: %s", getattr(error, "orig", error))
     return PlainTextResponse("the coordinator's storage has failed", 507)

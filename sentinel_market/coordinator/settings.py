@@ -25,6 +25,7 @@ class CoordinatorSettings:
         directory: The folder for the coordinator's local files.
         database: The URL of a PostgreSQL database. The default is an SQLite file in `directory`.
         blobs: Where blobs are stored, as `s3://BUCKET/PREFIX`. By default, they are files in `directory`.
+        relay: The URL of a Valkey server for the relay's tensors. By default, they are in this process's memory.
         max_account_bytes: A submitter whose jobs together store this much can upload no more.
         max_blob_bytes: The size limit of one blob.
         max_job_bytes: The storage limit of one job.
@@ -41,6 +42,7 @@ class CoordinatorSettings:
     directory: Path
     database: str | None = field(default=None, repr=False)
     blobs: str | None = None
+    relay: str | None = field(default=None, repr=False)
     max_account_bytes: int = 2 * DEFAULT_CAPS.max_job_bytes
     max_blob_bytes: int = DEFAULT_CAPS.max_blob_bytes
     max_job_bytes: int = DEFAULT_CAPS.max_job_bytes

@@ -50,7 +50,7 @@ class RelayDigests(JsonModel):
     """The digests of the tensors that were put for one step, including those that have expired.
 
     Attributes:
-        uptime: The whole seconds since the relay started. A restart loses all tensors and digests.
+        uptime: The whole seconds since the relay's store started. Tensors and digests from before may be lost.
         digests: The `digest_blob` of each tensor, by `STAGE/DIRECTION/MICROBATCH`.
         is_full: Whether the relay has just refused a tensor of this job, although the sender's own quota had room.
     """

@@ -23,7 +23,13 @@ _PASSWORD_FILE_NAME: Final = "password"
 _DEFAULT_MAX_GAS_PRICE: Final = 100.0
 _hidden: dict[str, str] = {}
 """The variables that `hide_password` has taken out of the environment."""
-_SECRET_VARIABLES: Final = ("SENTINEL_PASSWORD", "SENTINEL_RPC", "SENTINEL_COORDINATOR", "SENTINEL_DATABASE")
+_SECRET_VARIABLES: Final = (
+    "SENTINEL_PASSWORD",
+    "SENTINEL_RPC",
+    "SENTINEL_COORDINATOR",
+    "SENTINEL_DATABASE",
+    "SENTINEL_RELAY",
+)
 """No error shows the values of these, because a URL may contain a password or an API key."""
 
 
@@ -82,6 +88,7 @@ class Variables(BaseSettings):
     log_format: Literal["text", "json"] = Field("text", description="json makes the programs log one object a line")
     database: str | None = Field(None, repr=False, description="a coordinator's --database, which may hold a password")
     blobs: str | None = Field(None, description="a coordinator's --blobs")
+    relay: str | None = Field(None, repr=False, description="a coordinator's --relay, which may hold a password")
     debug: bool = Field(False, description="1 shows the traceback of a user error")
 
     @field_validator("home")

@@ -138,7 +138,7 @@ def test_what_is_required_is_locked() -> None:
     of_setup = [*PYPROJECT["project"]["dependencies"], *extras["tune"], *extras["network"]]
     of_tests = [*PYPROJECT["dependency-groups"]["dev"], *extras["tensorboard"], *extras["wandb"]]
     assert names("\n".join(of_setup)) <= locked("runtime", "torch")
-    assert names("\n".join([*extras["postgres"], *extras["s3"]])) <= locked("services")
+    assert names("\n".join([*extras["postgres"], *extras["s3"], *extras["valkey"]])) <= locked("services")
     assert names("\n".join(PYPROJECT["dependency-groups"]["docs"])) <= locked("docs")
     assert names("\n".join(of_tests)) <= locked("dev") - locked("runtime")
 

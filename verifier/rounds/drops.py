@@ -148,6 +148,7 @@ class DropCheck:
         for tracker in self._trackers:
             if tracker.is_relay_full:
                 self._clocks.excuse(tracker.members)
+                self._clocks.restart_waits(tracker.members)
         waits = [wait for wait in self.list_waits() if wait.can_blame]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
         # An awaited worker reports an obstacle by giving a reason in its status.

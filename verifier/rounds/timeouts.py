@@ -117,6 +117,11 @@ class WorkerClocks:
         awaited, seconds = self._waited.get(worker, (message, 0.0))
         return seconds if awaited == message else 0.0
 
+    def restart_waits(self, workers: Iterable[LeaseId]) -> None:
+        """Forget how long the next messages of these workers have been awaited."""
+        for worker in workers:
+            self._waited.pop(worker, None)
+
     def excuse(self, workers: Iterable[LeaseId], seconds: float = math.inf) -> None:
         """Take seconds off the delays of these workers."""
         for worker in workers:

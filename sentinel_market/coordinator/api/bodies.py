@@ -21,6 +21,7 @@ from starlette.types import Receive, Scope, Send
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess
+from sentinel_market.coordinator.storage.relay import RelayUnavailableError
 from sentinel_market.network.transport.api import MIN_BYTES_PER_SECOND
 from sentinel_market.protocol.relay import TensorKey
 
@@ -140,15 +141,18 @@ class TensorResponse(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send the response. uvicorn closes the connection of an unfinished response."""
-        with self._coordinator.jobs.count_request(self._access), contextlib.suppress(TimeoutError, _TensorExpiredError):
+        cut_off = contextlib.suppress(TimeoutError, _TensorExpiredError, RelayUnavailableError)
+        with self._coordinator.jobs.count_request(self._access), cut_off:
             await _send_body(self, self._read, receive, send, idle_seconds=self._coordinator.settings.idle_seconds)
 
     async def _read(self, size: int) -> bytes:
-        data = self._coordinator.relay.store.get(self._access.job.id, self._key)
-        if data is None:
+        store = self._coordinator.relay.store
+        read = functools.partial(store.read, self._access.job.id, self._key, start=self._position, size=size)
+        chunk = await store.call(read)
+        if len(chunk) != size:
             raise _TensorExpiredError
         self._position += size
-        return data[self._position - size : self._position]
+        return chunk
 
 
 async def _send_body(

@@ -73,13 +73,14 @@ async def post_faucet(*, gateway: GatewayDep, context: ContextDep, body: BodyDep
 @router.head("/healthz", name="check_health")
 @router.get("/healthz")
 async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Health:
-    """Answer with status 200 while the chain has new blocks, the blob store can be read, and the database written."""
+    """Answer with status 200 while the chain has new blocks, and the database, the blob store and the relay work."""
     gateway.charge_address(context, _HEALTH_COST)
     # The results do not matter. Each call raises an error if its service is down.
     await coordinator.chain.count_jobs(FRESH)
     await asyncio.to_thread(coordinator.database.check_health)
     await coordinator.blobs.get_size(_ABSENT_DIGEST, _ABSENT_DIGEST)
     coordinator.blobs.require_room(0)
+    await coordinator.relay.check_health()
     seconds = await asyncio.to_thread(coordinator.stalls.measure_halt)
     if seconds:
         raise HTTPException(503, f"the chain has had no new block for {seconds} s")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from typing import Final
 
 from sentinel_market.coordinator.database.database import Database
@@ -24,6 +25,7 @@ from sentinel_market.coordinator.services.uploads import UploadService
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.blob_store import BlobStore
 from sentinel_market.coordinator.storage.files import FileBlobStore
+from sentinel_market.coordinator.storage.relay import MemoryRelayStore, RelayStore
 from sentinel_market.utils.text import first_line
 
 log = logging.getLogger(__name__)
@@ -32,7 +34,7 @@ _RECONNECT_SECONDS: Final = 1
 
 
 class Coordinator:
-    """The services and the storage of one coordinator. Several may share a PostgreSQL database and an S3 bucket.
+    """The services and the storage of one coordinator. Several may share PostgreSQL, an S3 bucket and Valkey.
 
     Attributes:
         chain: Cached reads of the contracts.
@@ -41,7 +43,7 @@ class Coordinator:
         statuses: Keeps the heartbeat status of each worker and verifier in a job.
         blobs: Uploads and downloads the content-addressed files of jobs.
         uploads: Receives large blobs in parts.
-        relay: Passes tensors between the stages of pipelines, in memory.
+        relay: Passes tensors between the stages of pipelines.
         feeds: Keeps each job's ordered list of signed messages.
         directory: Lists the machines that are online, and the jobs that need workers.
         indexer: Copies the events of the chain into the database.
@@ -59,6 +61,7 @@ class Coordinator:
             from sentinel_market.coordinator.storage import s3  # boto3 is optional.
 
             blob_store = s3.S3BlobStore(settings.blobs, settings.directory, public_url=chain.client.network.store_url)
+        relay_store = _open_relay_store(chain, settings.relay, max_bytes=settings.max_relay_bytes)
         self.chain = chain
         self.settings = settings
         self.database = Database(settings.database or settings.directory / "coordinator.sqlite3")
@@ -67,7 +70,7 @@ class Coordinator:
         self.statuses = StatusService(chain, self.database, self.authorizer)
         self.blobs = BlobService(blob_store, self.database, self.jobs, settings=settings)
         self.uploads = UploadService(self.blobs, self.database, self.jobs, settings=settings)
-        self.relay = RelayService(chain, self.authorizer, self.jobs, max_bytes=settings.max_relay_bytes)
+        self.relay = RelayService(chain, self.authorizer, self.jobs, store=relay_store)
         self.feeds = FeedService(
             self.authorizer, self.database, jobs=self.jobs, blobs=self.blobs, watcher=chain.watcher, relay=self.relay
         )
@@ -116,7 +119,16 @@ class Coordinator:
         self.directory.end_long_polls()
 
     def close(self) -> None:
-        """Stop reading the chain, and close the database."""
+        """Stop reading the chain, and close the database and the relay."""
         self.chain.close()
         self.indexer.close()
         self.database.close()
+        self.relay.store.close()
+
+
+def _open_relay_store(chain: ChainCache, url: str | None, *, max_bytes: int) -> RelayStore:
+    if url is None:
+        return MemoryRelayStore(time.monotonic, max_bytes=max_bytes)
+    from sentinel_market.coordinator.storage.valkey import ValkeyRelayStore  # Its client library is optional.
+
+    return ValkeyRelayStore(url, chain.client.label, max_bytes=max_bytes)

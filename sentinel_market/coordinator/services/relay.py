@@ -1,4 +1,4 @@
-"""Pass tensors between the stages of a pipeline. `storage/relay.py` holds them in memory.
+"""Pass tensors between the stages of a pipeline. A store of `storage/relay.py` holds them.
 
 The plan of the newest record decides who may use a key. Only the sender's lease may put the key, and only the
 receiver's lease and the job's verifier may get it. A run's id fixes its record and its members. So only an unknown run
@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import weakref
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Hashable
+from functools import partial
 
 from blake3 import blake3
 from fastapi import HTTPException
@@ -20,7 +20,15 @@ from sentinel_market.coordinator.services.authorization import MEMBERS, Authoriz
 from sentinel_market.coordinator.services.chain_cache import FRESH, ChainCache
 from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.storage.limits import Role
-from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore, TensorConflictError
+from sentinel_market.coordinator.storage.relay import (
+    RelayFullError,
+    RelayStore,
+    RelayUnavailableError,
+    Run,
+    ShareFullError,
+    TensorConflictError,
+    name_tensor,
+)
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, VerifierStopMessage
@@ -32,14 +40,13 @@ from sentinel_market.utils.errors import ChainUnavailableError, MalformedError
 class RelayService:
     """Authorizes the requests of the relay, answers its long polls, and deletes the runs that have ended."""
 
-    def __init__(self, chain: ChainCache, authorizer: Authorizer, jobs: JobService, *, max_bytes: int) -> None:
-        self.store = RelayStore(time.monotonic, max_bytes=max_bytes)
+    def __init__(self, chain: ChainCache, authorizer: Authorizer, jobs: JobService, *, store: RelayStore) -> None:
+        self.store = store
         self._chain = chain
         self._authorizer = authorizer
         self._jobs = jobs
-        self._rounds: dict[tuple[str, str], int] = {}  # For each job and run in the store, `Job.rounds` of its round.
-        self._arrivals: weakref.WeakValueDictionary[tuple[str, TensorKey], asyncio.Event]
-        self._arrivals = weakref.WeakValueDictionary()
+        self._arrivals: weakref.WeakValueDictionary[str, asyncio.Event] = weakref.WeakValueDictionary()
+        self._late_notes: set[tuple[Callable[..., None], tuple[Hashable, ...]]] = set()  # The store has missed these.
         self._is_stopping = False
 
     async def put(self, access: JobAccess, key: TensorKey, chunks: AsyncIterator[bytes], *, size: int) -> None:
@@ -55,11 +62,11 @@ class RelayService:
         except TensorConflictError as error:
             raise HTTPException(409, str(error)) from None
         except RelayFullError as error:
+            if isinstance(error, ShareFullError):
+                await self._note(self.store.note_full, job.id)
             await _digest_stream(chunks)  # An unread body would reset the connection, and the client could miss this.
             raise HTTPException(429, str(error)) from None
-        arrival = self._arrivals.pop((job.id, key), None)
-        if arrival is not None:
-            arrival.set()
+        self._wake(name_tensor(job.id, key))
 
     async def wait_for_tensor(self, access: JobAccess, key: TensorKey, *, wait: float) -> int | None:
         """Return a tensor's size, or None if it has expired or is not put within `wait` seconds."""
@@ -67,13 +74,12 @@ class RelayService:
         job, replica = await self._require_step(access, key.run, key.cursor)
         if access.party.role is not Role.VERIFIER:
             await self._require_lease(access, job, [replica.members[key.receiver]], "the receiver of this tensor")
-        if wait and not self._is_stopping and not self.store.has_key(job.id, key):
-            arrival = self._arrivals.setdefault((job.id, key), asyncio.Event())
+        arrival = self._arrivals.setdefault(name_tensor(job.id, key), asyncio.Event())  # First, so no put is missed.
+        if wait and not self._is_stopping and await self._find_digest(job, key) is None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(arrival.wait(), wait)
             await self._jobs.authorize(job.id, access.token, MEMBERS)  # A verifier may be removed by now.
-        data = self.store.get(job.id, key)
-        return None if data is None else len(data)
+        return await self.store.call(partial(self.store.get_size, job.id, key))
 
     async def get_digests(self, access: JobAccess, run: str, cursor: int) -> RelayDigests:
         """Return the digests of a step to a member of its replica, or to the verifier."""
@@ -81,7 +87,7 @@ class RelayService:
         job, replica = await self._require_step(access, run, cursor)
         if access.party.role is not Role.VERIFIER:
             await self._require_lease(access, job, replica.members, "a member of this replica")
-        return self.store.get_digests(job.id, run, cursor)
+        return await self.store.call(partial(self.store.get_digests, job.id, run, cursor))
 
     async def note_message(
         self, access: JobAccess, message: LocalStepMessage | StopMessage | VerifierStopMessage
@@ -95,22 +101,28 @@ class RelayService:
             return
         if not isinstance(message, VerifierStopMessage) and message.worker not in replica.members:
             return
+        run = Run(job.id, message.run, job.rounds)
         if isinstance(message, LocalStepMessage):
             if _has_cursor(replica, message.cursor):
-                num_stages = len(replica.members)
-                self.store.note_step(job.id, message.run, message.cursor, message.worker, num_stages=num_stages)
+                stage = replica.members.index(message.worker)
+                await self._note(self.store.note_step, run, message.cursor, stage, len(replica.members))
         elif message.cursor == replica.cursor:
-            self.store.note_stop(job.id, message.run)
-        self._rounds[job.id, message.run] = job.rounds
+            await self._note(self.store.note_stop, run)
 
     async def run_cleanup(self) -> None:
         """Free the expired tensors, and delete the runs that have ended, until the task is cancelled."""
         while True:
-            self.store.expire()
-            for job_id in {job_id for job_id, _ in self._rounds}:
-                with contextlib.suppress(ChainUnavailableError):  # The cache logs the failure.
-                    await self._delete_ended_runs(job_id)
+            with contextlib.suppress(RelayUnavailableError):  # The store logs the failure.
+                await self._clean_up()
             await asyncio.sleep(self._chain.block_seconds)
+
+    async def follow_other_coordinators(self) -> None:
+        """Wake the readers of the tensors that other coordinators have stored, until the task is cancelled."""
+        await self.store.watch_puts(self._wake)
+
+    async def check_health(self) -> None:
+        """Raise RelayUnavailableError unless the store answers."""
+        await self.store.call(self.store.expire)
 
     def end_long_polls(self) -> None:
         """Answer all long polls now, so that the server can stop."""
@@ -121,26 +133,51 @@ class RelayService:
     async def _receive(
         self, job: Job, spec: JobSpec, key: TensorKey, chunks: AsyncIterator[bytes], *, sender: str, size: int
     ) -> None:
-        if self.store.has_key(job.id, key):
-            self.store.confirm(job.id, key, await _digest_stream(chunks))
+        earlier = await self._find_digest(job, key)
+        if earlier is not None:  # A repeated put needs no room.
+            if await _digest_stream(chunks) != earlier:
+                raise TensorConflictError
             return
         with self.store.reserve(job.id, spec, sender, size):
             data = bytearray()
             digest = await _digest_stream(chunks, into=data)
-            self.store.put(job.id, key, bytes(data), digest=digest, sender=sender)
-        self._rounds[job.id, key.run] = job.rounds  # Only now, because the run may have been deleted during the upload.
+        run = Run(job.id, key.run, job.rounds)
+        await self.store.call(partial(self.store.put, run, key, bytes(data), digest=digest, spec=spec, sender=sender))
 
-    async def _delete_ended_runs(self, job_id: str) -> None:
-        runs = {run: rounds for (other_id, run), rounds in self._rounds.items() if other_id == job_id}
-        job = await self._chain.get_job(job_id)
-        if job is not None and not _has_round_ended(job, min(runs.values())):
-            return
-        confirmed = await self._chain.get_confirmed_job(job_id)
-        for run, rounds in runs.items():
-            # A reorganization can remove a whole job.
-            if job is None or (confirmed is not None and _has_round_ended(confirmed, rounds)):
-                self.store.delete_run(job_id, run)
-                del self._rounds[job_id, run]
+    async def _find_digest(self, job: Job, key: TensorKey) -> str | None:
+        return await self.store.call(partial(self.store.find_digest, job.id, key))
+
+    def _wake(self, tensor: str) -> None:
+        arrival = self._arrivals.pop(tensor, None)
+        if arrival is not None:
+            arrival.set()
+
+    async def _note(self, method: Callable[..., None], *arguments: Hashable) -> None:
+        """Give the store a note, now or once it answers again. A worker's messages must not wait for the store."""
+        try:
+            await self.store.call(partial(method, *arguments))
+        except RelayUnavailableError:
+            self._late_notes.add((method, arguments))
+
+    async def _clean_up(self) -> None:
+        for method, arguments in list(self._late_notes):
+            await self.store.call(partial(method, *arguments))
+            self._late_notes.remove((method, arguments))
+        await self.store.call(self.store.expire)
+        for run in await self.store.call(self.store.list_runs):
+            with contextlib.suppress(ChainUnavailableError):  # The cache logs the failure.
+                if await self._has_ended(run):
+                    await self.store.call(partial(self.store.delete_run, run))
+
+    async def _has_ended(self, run: Run) -> bool:
+        job = await self._chain.get_job(run.job)
+        if job is None:
+            # A reorganization can remove a whole job. But a job that only others have served may be too new here.
+            return run.job in self._jobs.states
+        if not _has_round_ended(job, run.rounds):
+            return False
+        confirmed = await self._chain.get_confirmed_job(run.job)
+        return confirmed is not None and _has_round_ended(confirmed, run.rounds)
 
     async def _require_lease(self, access: JobAccess, job: Job, leases: Collection[LeaseId], role: str) -> None:
         if not await self._authorizer.signs_for_any(job, access.token.signer, leases):

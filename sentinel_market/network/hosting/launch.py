@@ -58,7 +58,7 @@ _STORAGE_VARIABLES: Final = ("AWS_", "PG")
 """The prefixes of the variables that hold the coordinator's secrets. No other program gets them."""
 _INHERITED_SETTINGS: Final = ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG", "SENTINEL_MAX_GAS_PRICE")
 """The only `SENTINEL_*` variables that all programs inherit from the operator."""
-_SECRET_OPTIONS: Final = ("rpc", "database")
+_SECRET_OPTIONS: Final = ("rpc", "database", "relay")
 """These URLs may contain passwords, so they never appear in a command line."""
 
 
@@ -187,7 +187,11 @@ def run_detached(
 def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
     """Return the arguments of `sentinel network up` for these options, and the variables for the secret ones."""
     public = {name: value for name, value in given.items() if name not in _SECRET_OPTIONS}
-    variables = {"SENTINEL_RPC": ",".join(given.get("rpc", ())), "SENTINEL_DATABASE": given.get("database")}
+    variables = {
+        "SENTINEL_RPC": ",".join(given.get("rpc", ())),
+        "SENTINEL_DATABASE": given.get("database"),
+        "SENTINEL_RELAY": given.get("relay"),
+    }
     if host is not None:
         public = {"share": host} | public
     arguments = to_arguments(public)
@@ -288,7 +292,8 @@ def _deploy_once(
     if not options.rpc:
         network = replace(network, poll_seconds=_TEST_CHAIN_POLL_SECONDS, temporary=options.chain == "hardhat")
     # The excluded options may still turn out to be wrong. `run_network` stores them once the programs have started.
-    write_atomically(folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"}))
+    untried = {"database", "blobs", "relay", "device"}
+    write_atomically(folder.options_file, options.model_dump_json(indent=2, exclude=untried))
     network.save(folder.coordinator_file)
     plan.acknowledge()
     return network
@@ -342,9 +347,11 @@ def _base_environment(folder: NetworkFolder) -> dict[str, str]:
 def _coordinator_variables(folder: NetworkFolder, options: ShareOptions) -> dict[str, str]:
     variables = {name: value for name, value in os.environ.items() if name.startswith(_STORAGE_VARIABLES)}
     variables["SENTINEL_NETWORK"] = str(folder.coordinator_file)
-    # The database's URL may contain a password, and other users can read a command line.
+    # These URLs may contain a password, and other users can read a command line.
     if options.database is not None:
         variables["SENTINEL_DATABASE"] = options.database
+    if options.relay is not None:
+        variables["SENTINEL_RELAY"] = options.relay
     return variables
 
 

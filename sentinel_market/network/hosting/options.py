@@ -59,6 +59,7 @@ class ShareOptions(BaseModel):
         behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
         database: The URL of the coordinator's PostgreSQL database. None uses a file.
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
+        relay: The URL of the Valkey server for the tensors of pipelines. None uses the coordinator's memory.
         store_url: See `Manifest.store_url`. It may change, and the network then has a new join line.
         device: The device of the operator's verifiers. With None they choose, as `sentinel join` does.
         private_for: The submitters for which the operator's verifiers serve models that are not public.
@@ -82,6 +83,7 @@ class ShareOptions(BaseModel):
     behind_proxy: bool = False
     database: str | None = Field(default=None, repr=False)
     blobs: str | None = None
+    relay: str | None = Field(default=None, repr=False)
     store_url: str | None = Field(default=None, pattern=STORE_URL_PATTERN)
     device: str | None = None
     private_for: tuple[str, ...] = Field(default=(), max_length=MAX_PRIVATE_SUBMITTERS)
@@ -126,6 +128,7 @@ def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: b
         "rpc": settings.rpc,
         "database": os.environ.get("SENTINEL_DATABASE"),
         "blobs": os.environ.get("SENTINEL_BLOBS"),
+        "relay": os.environ.get("SENTINEL_RELAY"),
     }
     options: dict[str, Any] = {name: value for name, value in from_environment.items() if value} | given
     for url in options.get("rpc", ()):

@@ -13,6 +13,8 @@ from typing import Any
 import httpx
 
 from sentinel_market.coordinator.services.relay import RelayService
+from sentinel_market.coordinator.storage.relay import MemoryRelayStore
+from sentinel_market.coordinator.storage.valkey import ValkeyRelayStore
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import StartSection
 from sentinel_market.network.transport.api import sign_access_token
@@ -40,6 +42,7 @@ from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from testbed.coordinator import RunningCoordinator
+from testbed.in_memory import ManualClock
 from testbed.jobs_on_chain import accept_job, make_report, release_all
 from testbed.localnet import LocalNet, Party, TestNetwork
 from testbed.small_job import DIGEST, make_spec, make_terms
@@ -289,6 +292,16 @@ class Pipelines:
     @property
     def relay(self) -> RelayService:
         return self.server.running.app.state.coordinator.relay
+
+    def stop_time(self, max_bytes: int = 10**9) -> ManualClock:
+        """Give the relay an empty store of the same kind, and return its clock."""
+        clock, url = ManualClock(), self.server.running.settings.relay
+        if url is None:
+            self.relay.store = MemoryRelayStore(clock.now, max_bytes=max_bytes)
+        else:
+            self.relay.store = ValkeyRelayStore(url, self.job.id, max_bytes=max_bytes, clock=clock.now)
+            self.relay.store.expire()  # This starts the uptime, as a coordinator's first cleanup does.
+        return clock
 
     def close_round(self) -> None:
         """Send a record without work."""

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from sentinel_market.coordinator.services.authorization import MEMBERS
-from sentinel_market.coordinator.storage.relay import RelayStore
 from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId
@@ -24,7 +23,6 @@ from sentinel_market.protocol.relay import KEEP_TENSOR_SECONDS, TensorKey, max_t
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.utils.mapped import LARGE_BYTES
 from sentinel_market.utils.throttle import Throttle
-from testbed.in_memory import ManualClock
 from testbed.localnet import Party
 from testbed.small_job import DIGEST, make_spec
 from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status, wait_until
@@ -45,12 +43,6 @@ def first_key(pipelines: Pipelines, cursor: int = 0) -> TensorKey:
 
 def read(pipelines: Pipelines, client: CoordinatorClient, key: TensorKey, wait: float = 0) -> bytes | None:
     return client.get_tensor(pipelines.job.id, key, max_bytes=max_tensor_bytes(pipelines.job.spec), wait=wait)
-
-
-def stop_time(pipelines: Pipelines, max_bytes: int = 10**9) -> ManualClock:
-    clock = ManualClock()
-    pipelines.relay.store = RelayStore(clock.now, max_bytes=max_bytes)
-    return clock
 
 
 def find_loop(pipelines: Pipelines) -> asyncio.AbstractEventLoop:
@@ -168,13 +160,14 @@ def test_of_two_racing_puts_the_first_to_end_wins(pipelines: Pipelines, second: 
 def test_uploads_in_progress_fill_the_quota_until_they_are_cut_off(parties: Parties, server: Server) -> None:
     pipelines = Pipelines(parties, server, workers=parties.workers[:2], stages=2, replicas=4)
     size, key = max_tensor_bytes(pipelines.job.spec), first_key(pipelines)
-    stop_time(pipelines, max_bytes=16 * size)
+    pipelines.stop_time(max_bytes=16 * size)
     put = partial(get_status, pipelines.clients[0].put_tensor, pipelines.job.id, key, b"tensor")
     with contextlib.ExitStack() as uploads:
         for _ in range(2):
             uploads.enter_context(begin(pipelines, pipelines.workers[0], "PUT", key, size))
         wait_until(lambda: pipelines.relay.store.used_bytes == 2 * size)
         assert put() == 429
+        assert not pipelines.clients[1].get_relay_digests(pipelines.job.id, key.run, 0).is_full
     wait_until(lambda: pipelines.relay.store.used_bytes == 0)
     assert put() == 200
 
@@ -182,11 +175,15 @@ def test_uploads_in_progress_fill_the_quota_until_they_are_cut_off(parties: Part
 def test_the_operators_cap_applies(parties: Parties, start_server: StartServer) -> None:
     pipelines = Pipelines(parties, start_server(max_relay_bytes=2000))
     put = partial(get_status, pipelines.clients[0].put_tensor, pipelines.job.id, first_key(pipelines))
-    assert [put(bytes(size)) for size in (1001, 1000)] == [429, 200]
+    read_digests = partial(pipelines.clients[1].get_relay_digests, pipelines.job.id, pipelines.run, 0)
+    assert not read_digests().is_full
+    assert put(bytes(1001)) == 429
+    assert read_digests().is_full
+    assert put(bytes(1000)) == 200
 
 
 def test_only_messages_of_a_runs_members_start_an_expiry(pipelines: Pipelines) -> None:
-    clock, relay, run, (sender, receiver, _) = stop_time(pipelines), pipelines.relay, pipelines.run, pipelines.clients
+    clock, relay, run, (sender, receiver, _) = pipelines.stop_time(), pipelines.relay, pipelines.run, pipelines.clients
     keys = [first_key(pipelines, cursor) for cursor in (0, 1)]
     for key in keys:
         sender.put_tensor(pipelines.job.id, key, b"tensor")
@@ -277,7 +274,7 @@ def test_a_large_tensor_is_throttled_and_counted_and_touches_no_disk(
 
 def test_a_stalled_reader_keeps_no_expired_tensor(parties: Parties, server: Server) -> None:
     pipelines = Pipelines(parties, server, model=WIDE_MODEL, local_steps=2)
-    clock, key = stop_time(pipelines), first_key(pipelines)
+    clock, key = pipelines.stop_time(), first_key(pipelines)
     pipelines.clients[0].put_tensor(pipelines.job.id, key, bytes(LARGE_BYTES))
     with begin(pipelines, pipelines.workers[1], "GET", key) as stalled:
         assert b" 200 " in stalled.recv(100)

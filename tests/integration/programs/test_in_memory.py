@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.coordinator.storage.relay import RelayStore
+from sentinel_market.coordinator.storage.relay import Run
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
@@ -47,6 +47,7 @@ from tests.support.twin_chains import (
 pytestmark = pytest.mark.chain
 
 SECOND = LeaseId(1, 1)
+RELAYED = {"stages": 2, "replicas": 16, "steps": 64, "local_steps": 4, "batch_size": 2, "microbatch_size": 1}
 
 
 @pytest.fixture(params=["real", "in memory"])
@@ -81,25 +82,28 @@ def twins(localnet: LocalNet) -> Iterator[TwinChains]:
         both.compare_all()
 
 
+def connect_stages(parties: Parties, server: Server, restart: Callable[[], None]) -> SimpleNamespace:
+    pipelines = Pipelines(parties, server, workers=parties.workers[:2], **RELAYED)
+    clock = pipelines.stop_time(32 * max_tensor_bytes(pipelines.job.spec))
+    controls = {"store": pipelines.relay.store, "restart": restart, "wait": clock.advance}
+    job = pipelines.job
+    return SimpleNamespace(id=job.id, spec=job.spec, run=pipelines.run, clients=pipelines.clients, **controls)
+
+
 @pytest.fixture(params=["real", "in memory"])
 def relayed(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SimpleNamespace]:
     """The clients of a pipeline's two stages. The relay has little memory, so that a quota is two steps."""
-    shape = {"stages": 2, "replicas": 16, "steps": 64, "local_steps": 4, "batch_size": 2, "microbatch_size": 1}
-    spec, clock = small_job.make_spec(**shape), ManualClock()
-    max_bytes = 32 * max_tensor_bytes(spec)
     if request.param == "in memory":
+        spec, clock = small_job.make_spec(**RELAYED), ManualClock()
         storage = Storage(spec, clock)
-        storage.restart_relay(max_bytes)
+        storage.restart_relay(32 * max_tensor_bytes(spec))
         clients = [MemoryCoordinator(storage, key) for key in ("first", "second")]
         controls = {"store": storage.relay, "restart": storage.restart_relay, "wait": clock.advance}
         yield SimpleNamespace(id=JOB, spec=spec, run=JOB, clients=clients, **controls)
         return
     parties = Parties.create(request.getfixturevalue("localnet"))
     with closing(Server(parties, RunningCoordinator(parties.net.network, tmp_path))) as server:
-        pipelines = Pipelines(parties, server, workers=parties.workers[:2], **shape)
-        pipelines.relay.store = RelayStore(clock.now, max_bytes=max_bytes)
-        controls = {"store": pipelines.relay.store, "restart": server.restart, "wait": clock.advance}
-        yield SimpleNamespace(id=pipelines.job.id, spec=spec, run=pipelines.run, clients=pipelines.clients, **controls)
+        yield connect_stages(parties, server, server.restart)
 
 
 def send(posted: SimpleNamespace, record: RoundRecord) -> str | None:
@@ -376,8 +380,8 @@ def test_a_full_quota_has_room_again_once_a_step_has_expired(relayed: SimpleName
     assert [get_status(sender.put_tensor, job_id, key, data) for key in [*keys, keys[0]]] == [200] * 4 + [429, 200]
     receiver.put_tensor(job_id, TensorKey(relayed.run, 0, 1, "backward", 0), data)
 
-    for worker in (FIRST, SECOND):
-        relayed.store.note_step(job_id, relayed.run, 0, worker, num_stages=2)
+    for stage in range(2):
+        relayed.store.note_step(Run(job_id, relayed.run, 0), 0, stage, num_stages=2)
     relayed.wait(KEEP_TENSOR_SECONDS)
     sender.put_tensor(job_id, keys[4], data)
     assert [get_status(sender.put_tensor, job_id, keys[0], again) for again in (data, b"other")] == [200, 409]

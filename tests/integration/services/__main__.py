@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from testbed.servers import find_haproxy, find_postgres, find_seaweedfs
+from testbed.servers import find_haproxy, find_postgres, find_seaweedfs, find_valkey
 
 
 def main(arguments: list[str]) -> int:
@@ -20,6 +20,7 @@ def main(arguments: list[str]) -> int:
     services = {
         "postgres": (find_postgres(), "PostgreSQL (Debian's package postgresql)"),
         "s3": (find_seaweedfs(), "SeaweedFS (conda-forge's package seaweedfs; `weed` must be on the PATH)"),
+        "valkey": (find_valkey(), "Valkey (conda-forge's package valkey-server)"),
         "proxy": (find_haproxy(), "HAProxy (Debian's package haproxy)"),
         "prometheus": (shutil.which("promtool"), "promtool (Debian's package prometheus)"),
         "browser": (shutil.which("chromium"), "Chromium (Debian's package chromium)"),

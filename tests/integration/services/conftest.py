@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from testbed.coordinator import RunningCoordinator
-from testbed.servers import Postgres, Seaweed, run_postgres, run_seaweedfs
+from testbed.servers import Postgres, Seaweed, Valkey, run_postgres, run_seaweedfs
 from tests.integration.conftest import localnet as localnet  # noqa: PLC0414
 from tests.integration.coordinator.conftest import parties as parties  # noqa: PLC0414
 from tests.integration.coordinator.conftest import server as server  # noqa: PLC0414
@@ -46,6 +47,13 @@ def seaweed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Seaweed]:
     with run_seaweedfs(tmp_path_factory.mktemp("seaweed")) as running, pytest.MonkeyPatch.context() as patch:
         for name, value in running.environment.items():
             patch.setenv(name, value)
+        yield running
+
+
+@pytest.fixture
+def valkey(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Valkey]:
+    """Each test has its own server, which it may kill."""
+    with closing(Valkey(tmp_path_factory.mktemp("valkey"))) as running:
         yield running
 
 

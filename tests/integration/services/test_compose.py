@@ -24,10 +24,11 @@ from testbed.localnet import LocalNet, Party, TestNetwork
 from testbed.market import Market, make_spec
 from testbed.models import load_test_model, write_model
 from testbed.ports import find_free_port
-from testbed.servers import ROOT, Postgres, Seaweed, find_haproxy, read_compose_services, run_server
+from testbed.servers import ROOT, Postgres, Seaweed, Valkey, find_haproxy, read_compose_services, run_server
+from tests.integration.coordinator.support import wait_until
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 
-pytestmark = [pytest.mark.postgres, pytest.mark.s3, pytest.mark.proxy]
+pytestmark = [pytest.mark.postgres, pytest.mark.s3, pytest.mark.valkey, pytest.mark.proxy]
 
 
 class MarketBehindProxy(Market):
@@ -76,14 +77,12 @@ def is_healthy(http: httpx.Client, url: str) -> bool:
     return False
 
 
-def count_posts(http: httpx.Client, url: str) -> float:
-    """Return the messages that a coordinator has taken into any feed."""
-    pattern = r'method="POST",route="/jobs/\{job\}/feed",status="204"\} (\S+)'
-    return sum(map(float, re.findall(pattern, http.get(f"{url}/metrics").text)))
+def has_relayed(http: httpx.Client, url: str) -> bool:
+    return '{microbatch}",status="200"' in http.get(f"{url}/metrics").text
 
 
-def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
-    localnet: LocalNet, postgres: Postgres, seaweed: Seaweed, tmp_path: Path
+def test_a_pipeline_is_exact_although_one_of_two_coordinators_is_killed(
+    localnet: LocalNet, postgres: Postgres, seaweed: Seaweed, valkey: Valkey, tmp_path: Path
 ) -> None:
     net, image, pem = localnet.deploy(), tmp_path / "image", make_certificate()
     link_image(image)
@@ -95,6 +94,8 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
     to_this_machine = {
         "${S3_SECRET:?}": seaweed.secret,
         "${POSTGRES_PASSWORD:?}": postgres.password,
+        "${VALKEY_PASSWORD:?}": valkey.password,
+        "valkey:6379": f"{HOST}:{valkey.port}",
         "postgres:5432": f"{HOST}:{postgres.port}",
         "seaweedfs:8333": f"{HOST}:{seaweed.port}",
         "bind :8700": f"bind {HOST}:{ports['proxy']}",
@@ -126,19 +127,14 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         verifier = market.start_verifier().party
         market.start_worker(slot=0)
         market.start_worker(slot=1)
-        model = load_test_model(write_model(tmp_path / "model"))
-        pipeline = make_spec(model, steps=4, stages=2)  # Its stages must meet at one relay.
-        assert_complete(market, pipeline, market.wait_for_end(market.post(pipeline, verifier)))
-
-        earlier_posts = {own_url: count_posts(http, own_url) for own_url in coordinators}
-        spec = make_spec(model, steps=40)
+        spec = make_spec(load_test_model(write_model(tmp_path / "model")), steps=24, stages=2)
         job_id = market.post(spec, verifier)
         market.wait_for_steps(job_id, 2)
-        busiest = max(coordinators, key=lambda own_url: count_posts(http, own_url) - earlier_posts[own_url])
+        wait_until(lambda: all(has_relayed(http, own_url) for own_url in coordinators))
         large_blob = secrets.token_bytes(4 << 20)
         uploader = stack.enter_context(market.connect(verifier))  # The submitter's quota has no room for it.
         digest = uploader.put_blob(job_id, large_blob)
-        coordinators[busiest].kill()
+        next(iter(coordinators.values())).kill()
         assert not market.job(job_id).has_ended
 
         records = market.wait_for_end(job_id)

@@ -1,21 +1,32 @@
-"""The relay's store and its limits, without a server."""
+"""The relay's store and its limits. `tests/integration/services/test_relay.py` repeats the store's tests on Valkey."""
 
 from __future__ import annotations
 
 import contextlib
 import tracemalloc
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 
-from sentinel_market.coordinator.storage.relay import RelayFullError, RelayStore
+from sentinel_market.coordinator.storage.relay import (
+    FULL_SECONDS,
+    KEY_BYTES,
+    MemoryRelayStore,
+    QuotaFullError,
+    RelayFullError,
+    RelayStore,
+    Run,
+    ShareFullError,
+    TensorConflictError,
+)
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import save_boundary
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.protocol.limits import MAX_STEP_TENSORS
-from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.relay import (
     KEEP_TENSOR_SECONDS,
     MAX_DIGESTS_BYTES,
@@ -31,10 +42,37 @@ from testbed.small_job import DIGEST, make_spec
 
 SPEC = make_spec(stages=3, replicas=2, local_steps=4, batch_size=4, microbatch_size=2)
 KEY = TensorKey(DIGEST, 0, 0, "forward", 0)
+RUN = Run("job", KEY.run, 7)
+MakeStore = Callable[..., RelayStore]
 
 
-def put(store: RelayStore, key: TensorKey, data: bytes = b"tensor", job_id: str = "job") -> None:
-    store.put(job_id, key, data, digest=digest_blob(data), sender="sender")
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def make_store(clock: ManualClock) -> MakeStore:
+    return partial(MemoryRelayStore, clock.now)
+
+
+def put(store: RelayStore, key: TensorKey, data: bytes = b"tensor", job_id: str = "job", sender: str = "one") -> None:
+    store.put(Run(job_id, key.run, RUN.rounds), key, data, digest=digest_blob(data), spec=SPEC, sender=sender)
+
+
+def get(store: RelayStore, key: TensorKey) -> bytes | None:
+    size = store.get_size("job", key)
+    return None if size is None else store.read("job", key, start=0, size=size)
+
+
+def fill(store: RelayStore, job_id: str, sender: str, size: int, error: type[Exception]) -> int:
+    """Put tensors of `size` bytes until `error` is raised, and return their number."""
+    for count in range(100):
+        try:
+            put(store, KEY._replace(run=sender, microbatch=count), bytes(size), job_id, sender)
+        except error:
+            return count
+    pytest.fail("the store takes any number of tensors")
 
 
 def count_room(store: RelayStore, uploads: contextlib.ExitStack, job_id: str, sender: str, size: int) -> int:
@@ -72,62 +110,103 @@ def test_the_digests_of_any_valid_jobs_step_fit_the_clients_limit() -> None:
         make_spec(stages=10, **shape).checked()
 
 
-def test_a_step_expires_a_minute_after_the_message_of_its_last_stage() -> None:
-    clock = ManualClock()
-    store = RelayStore(clock.now, max_bytes=10**9)
+@pytest.mark.parametrize("data", [b"", b"tensor"])
+def test_a_key_is_put_once_and_read_in_parts(make_store: MakeStore, data: bytes) -> None:
+    store = make_store(max_bytes=10**9)
+    assert (store.find_digest("job", KEY), get(store, KEY)) == (None, None)
+    put(store, KEY, data)
+    put(store, KEY, data)
+    with pytest.raises(TensorConflictError):
+        put(store, KEY, b"other")
+
+    assert (store.find_digest("job", KEY), get(store, KEY)) == (digest_blob(data), data)
+    assert store.read("job", KEY, start=1, size=2) == data[1:3]
+    assert store.used_bytes == 2 * KEY_BYTES + len(data)
+    assert store.list_runs() == [RUN]
+    store.delete_run(RUN)
+    assert (store.used_bytes, store.list_runs(), store.find_digest("job", KEY)) == (0, [], None)
+
+
+def test_a_step_expires_a_minute_after_the_message_of_its_last_stage(make_store: MakeStore, clock: ManualClock) -> None:
+    store = make_store(max_bytes=10**9)
     put(store, KEY)
-    for slot in (0, 1, 1, 4):
-        store.note_step("job", KEY.run, 0, LeaseId(slot, 1), num_stages=3)
+    for stage in (0, 1, 1):
+        store.note_step(RUN, 0, stage, num_stages=3)
     clock.advance(10 * KEEP_TENSOR_SECONDS)
-    store.note_step("job", KEY.run, 0, LeaseId(2, 1), num_stages=3)
+    store.note_step(RUN, 0, 2, num_stages=3)
     clock.advance(KEEP_TENSOR_SECONDS - 1)
-    assert store.get("job", KEY) == b"tensor"
+    store.note_step(RUN, 0, 2, num_stages=3)
+    assert get(store, KEY) == b"tensor"
     clock.advance(1)
-    assert store.get("job", KEY) is None
+    late = KEY._replace(microbatch=1)
+    put(store, late)
+    assert (get(store, KEY), get(store, late)) == (None, None)
+    assert store.used_bytes == 3 * KEY_BYTES
 
 
-def test_a_stop_expires_the_whole_run_with_its_later_tensors_and_keeps_the_digests() -> None:
-    clock = ManualClock()
-    store = RelayStore(clock.now, max_bytes=10**9)
+def test_a_stop_expires_the_whole_run_with_its_later_tensors_and_keeps_the_digests(
+    make_store: MakeStore, clock: ManualClock
+) -> None:
+    store = make_store(max_bytes=10**9)
     keys, other_run = [KEY._replace(cursor=cursor) for cursor in range(3)], KEY._replace(run="other")
     put(store, other_run)
     put(store, keys[0])
-    store.note_stop("job", KEY.run)
+    store.note_stop(RUN)
     clock.advance(KEEP_TENSOR_SECONDS - 1)
+    store.note_stop(RUN)
     put(store, keys[1])
-    assert store.get("job", keys[0]) == b"tensor"
+    assert get(store, keys[0]) == b"tensor"
     clock.advance(1)
     put(store, keys[2])
-    assert [store.get("job", key) for key in [*keys, other_run]] == [None, None, None, b"tensor"]
+    assert [get(store, key) for key in [*keys, other_run]] == [None, None, None, b"tensor"]
     assert all(store.get_digests("job", KEY.run, key.cursor).find(0, "forward", 0) for key in keys)
 
-    store.note_stop("job", other_run.run)
-    for run in (KEY.run, other_run.run):
-        store.delete_run("job", run)
+    store.note_stop(RUN._replace(id=other_run.run))
+    for run in store.list_runs():
+        store.delete_run(run)
     clock.advance(KEEP_TENSOR_SECONDS)
     store.expire()
     assert store.used_bytes == 0
 
 
-def test_a_quota_is_two_steps_or_what_fits_for_all_slots_up_to_256_mb() -> None:
+def test_a_quota_is_two_steps_or_what_fits_for_all_slots_up_to_256_mb(make_store: MakeStore) -> None:
     size = max_tensor_bytes(SPEC)
     cases = [(24 * size, size, 8 * size), (1200 * 10**6, 10**6, 100 * 10**6), (10**10, 10**6, 256 * 10**6)]
     for max_bytes, upload_bytes, quota in cases:
         with contextlib.ExitStack() as uploads:
-            store = RelayStore(ManualClock().now, max_bytes=max_bytes)
-            assert count_room(store, uploads, "job", "sender", upload_bytes) == quota
+            assert count_room(make_store(max_bytes=max_bytes), uploads, "job", "sender", upload_bytes) == quota
 
 
-def test_a_greedy_job_takes_at_most_half_of_the_free_memory() -> None:
-    store = RelayStore(ManualClock().now, max_bytes=96 * 10**6)
+def test_a_greedy_job_takes_at_most_half_of_the_free_memory(make_store: MakeStore) -> None:
+    store = make_store(max_bytes=96 * 10**6)
     with contextlib.ExitStack() as uploads:
         taken = [sum(count_room(store, uploads, job_id, str(lease), 10**6) for lease in range(20)) for job_id in "abc"]
     assert taken == [48 * 10**6, 24 * 10**6, 12 * 10**6]
     assert store.used_bytes == 0
 
 
+def test_stored_tensors_fill_the_quota_and_the_share(make_store: MakeStore) -> None:
+    size = 10**5
+    store = make_store(max_bytes=49 * size)  # Each of the six slots has a quota of four tensors.
+    assert fill(store, "a", "first", size, QuotaFullError) == 4
+    taken = [sum(fill(store, job_id, str(lease), size, RelayFullError) for lease in range(8)) for job_id in "abc"]
+    assert taken == [20, 12, 6]
+    assert fill(store, "c", "last", size, ShareFullError) == 0
+
+
+def test_a_job_counts_as_full_for_a_while(make_store: MakeStore, clock: ManualClock) -> None:
+    store = make_store(max_bytes=10**9)
+    store.note_stop(RUN)
+    store.note_full("job")
+    store.delete_run(RUN)
+    clock.advance(FULL_SECONDS - 1)
+    assert [store.get_digests(job_id, KEY.run, 0).is_full for job_id in ("job", "other")] == [True, False]
+    clock.advance(1)
+    assert not store.get_digests("job", KEY.run, 0).is_full
+
+
 def test_tiny_tensors_use_no_more_memory_than_the_cap_counts() -> None:
-    store = RelayStore(ManualClock().now, max_bytes=10**9)
+    store = MemoryRelayStore(ManualClock().now, max_bytes=10**9)
     tracemalloc.start()
     try:
         for cursor in range(1000):

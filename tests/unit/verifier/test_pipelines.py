@@ -23,6 +23,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.relay import TensorKey
 from sentinel_market.protocol.settlement import StepTotals
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.strikes import MAX_STRIKES, Outlier, StrikeCheck
 from testbed.honest import train_on_records
 from testbed.in_memory import CONTACT_SECONDS
@@ -509,6 +510,34 @@ def test_a_full_relay_is_not_blamed_on_the_sender(start_job: StartJob) -> None:
         job.wait(20)
 
     assert not job.dropped
+
+
+@pytest.mark.parametrize("counted_steps", [0, 2])
+@pytest.mark.parametrize("failure", ["full", "away"])
+def test_nobody_is_dropped_if_the_relay_fails_for_long_and_comes_back_empty(
+    start_job: StartJob, failure: str, counted_steps: int
+) -> None:
+    job = start_job(**JOB | {"replicas": 1})
+    pipeline = begin(job)
+    if counted_steps:
+        pipeline.step(counted_steps)
+    job.settle()
+    job.storage.restart_relay(max_bytes=1)
+    job.storage.is_relay_away = failure == "away"
+    for _ in range(30):
+        with pytest.raises(CoordinatorUnavailableError):
+            pipeline.step()
+        job.wait(20)
+
+    job.storage.restart_relay()
+    job.storage.is_relay_away = False
+    job.wait(5)  # The verifier looks before the sender tries again.
+    pipeline.step(STEPS - counted_steps)
+    pipeline.deliver()
+    job.settle()
+
+    assert not job.dropped
+    assert list_paid(job) == [STEPS] * 3
 
 
 def test_a_signed_gradient_that_its_receiver_cannot_apply_gets_its_sender_slashed(start_job: StartJob) -> None:

@@ -51,7 +51,7 @@ class LastStage:
     def has_activations(self) -> bool:
         pipeline = self.pipeline
         keys = [TensorKey(pipeline.plan.run, pipeline.num_steps, 0, "forward", index) for index in range(2)]
-        return all(self._job.storage.relay.has_key(JOB, key) for key in keys)
+        return all(self._job.storage.relay.find_digest(JOB, key) for key in keys)
 
     def move(self) -> None:
         job, pipeline = self._job, self.pipeline

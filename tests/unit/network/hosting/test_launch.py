@@ -9,13 +9,20 @@ from unittest import mock
 import pytest
 
 from sentinel_market.network.hosting.folder import NetworkFolder
-from sentinel_market.network.hosting.launch import _base_environment
+from sentinel_market.network.hosting.launch import (
+    _base_environment,
+    _coordinator_arguments,
+    _coordinator_variables,
+    split_options,
+)
+from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.utils.settings import load_settings
 
 
 def test_programs_inherit_the_gas_price_limit_but_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SENTINEL_MAX_GAS_PRICE", "250")
     secret_names = {"SENTINEL_PASSWORD", "SENTINEL_RPC", "SENTINEL_DATABASE", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD"}
+    secret_names.add("SENTINEL_RELAY")
     for name in secret_names:
         monkeypatch.setenv(name, "secret")
 
@@ -24,3 +31,12 @@ def test_programs_inherit_the_gas_price_limit_but_no_secret(tmp_path: Path, monk
     assert secret_names.isdisjoint(environment)
     with mock.patch.dict(os.environ, environment, clear=True):
         assert load_settings().max_gas_price == 250
+
+
+def test_the_relays_url_reaches_the_coordinator_on_no_command_line(tmp_path: Path) -> None:
+    url, folder = "valkey://:hunter2@host", NetworkFolder(tmp_path)
+    options = ShareOptions(relay=url)
+
+    assert split_options(None, {"relay": url}) == ([], {"SENTINEL_RELAY": url})
+    assert _coordinator_variables(folder, options)["SENTINEL_RELAY"] == url
+    assert "hunter2" not in f"{options!r} {_coordinator_arguments(folder, options, 'host', has_tls=False)}"
