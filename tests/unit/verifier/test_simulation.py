@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -34,6 +35,8 @@ PIPELINES = Scenario(
     kill_rate=0.1,
 )
 """Its cheats make a move in most rounds."""
+FEW_REPLAYS = replace(PIPELINES, jobs=(replace(PIPELINES.jobs[0], num_audits=0, rounds=6),), kill_rate=0.2)
+"""Its pay periods are long, so they seldom replay a struck replica that the verifier has forgotten."""
 
 
 @pytest.mark.parametrize("seed", [3, 7])
@@ -264,5 +267,7 @@ PIPELINE_FAULTS = {
 def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     scenario = PIPELINES if plant in PIPELINE_FAULTS else None
+    if plant is let_a_strike_lapse_at_a_restart:
+        scenario = FEW_REPLAYS
     violations = (violation for seed in range(NUM_SEEDS) for violation in simulate(seed, scenario).violations)
     assert any((FAULTS | PIPELINE_FAULTS)[plant] in violation for violation in violations)
