@@ -12,6 +12,7 @@ from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.estimates.sizes import stored_base_bytes
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.protocol.costs.rates import usual_hourly_price
+from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.request import JobRequest
@@ -189,7 +190,8 @@ def make_large_request(name: str, machine: Machine | None = None, **options: Any
         update={"gpu_bytes": _RTX_4090.gpu_bytes, "host_bytes": 10**11}
     )
     settings = {"compute_class": None} | (LONGEST_DEADLINE if name == "8B" else {})
-    request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **settings | options)
+    replicas = options.pop("replicas", REPLICAS)
+    request = make_scaling_request(replicas, name=name, tokens=TOKENS[name], **settings | options)
     members = market_of(machine, num_workers=REPLICAS)
     defaults, [first] = ShareOptions(), members.list_online("verifier")
     server = first.machine.model_copy(update=GIGABIT | {"host_bytes": 128 * 10**9, "disk_bytes": _VERIFIER_DISK_BYTES})
@@ -211,3 +213,10 @@ def make_large_request(name: str, machine: Machine | None = None, **options: Any
 def make_smallest_request(name: str) -> JobRequest:
     """Return the request with 32,768 tokens in a step, on the model's `SMALLEST_MACHINES`."""
     return make_large_request(name, SMALLEST_MACHINES[name], batch_size=STEP_TOKENS // SEQ_LEN)
+
+
+def make_small_pc_request(**options: Any) -> JobRequest:
+    """Return the request for four replicas of 8B, on 32 PCs with a card of 12 GB and 13 GB of free RAM."""
+    sizes = {"gpu_bytes": 12 * 10**9, "host_bytes": 13 * 10**9, "disk_bytes": 150 * 10**9}
+    request = make_large_request("8B", _RTX_4090.model_copy(update=sizes), replicas=4, **options)
+    return replace(request, market=replace(request.market, caps=StorageCaps(max_relay_bytes=200 * 10**9)))

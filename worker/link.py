@@ -186,14 +186,15 @@ class PipelineSteps:
 
 class _Received(NamedTuple):
     digest: str
-    values: Tensor
+    codes: Tensor
 
 
 class RelayLink(PipelineLink):
     """The link of one local step. Use it as a context manager, and keep it open until the step counts.
 
     Threads get and decode the neighbours' tensors ahead of their use, and other threads encode and put the stage's
-    outputs. So the device does not wait for that work.
+    outputs. So the device does not wait for that work. The link holds the codes of the whole step, but only about two
+    groups of tensors in fp32 for each direction.
 
     Args:
         run, cursor: The step, as in `TensorKey`.
@@ -224,6 +225,7 @@ class RelayLink(PipelineLink):
         self._wait = wait
         self._warnings = WarningLog(log)
         self._closed = threading.Event()
+        self._decoder = ThreadPoolExecutor(1, "decode")
         self._encoder = ThreadPoolExecutor(1, "encode")
         self._uploader = ThreadPoolExecutor(_TRANSFERS, "put")
         self._outputs = [MicrobatchOutput()] * len(batch.microbatches)
@@ -231,6 +233,9 @@ class RelayLink(PipelineLink):
         self._uploads: list[Future[None]] = []
         self._sent: dict[TensorKey, bytes] = {}
         self._received: dict[tuple[Direction, int], Future[_Received | None]] = {}
+        self._decoded: dict[tuple[Direction, int], Future[Tensor]] = {}
+        self._num_decoded: dict[Direction, int] = {"forward": 0, "backward": 0}
+        self._window = 2 * model.parallel_microbatches
         self._resend_at = self._clock.now() + _RESEND_SECONDS
 
     def __enter__(self) -> Self:
@@ -245,16 +250,26 @@ class RelayLink(PipelineLink):
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
+        self._decoder.shutdown(cancel_futures=True)
         self._encoder.shutdown(cancel_futures=True)
         self._uploader.shutdown(wait=False, cancel_futures=True)
 
     def receive(self, direction: Direction, index: int) -> Tensor | None:
-        future = self._received[direction, index]
-        received = future.result() if future.done() else None
-        return None if received is None else received.values
+        if self._find_codes(direction, index) is None:
+            return None
+        stop = min(index + self._window, len(self._batch.microbatches))
+        for ahead in range(self._num_decoded[direction], stop):
+            if self._find_codes(direction, ahead) is None:
+                break
+            self._decoded[direction, ahead] = self._decoder.submit(self._decode, direction, ahead)
+            self._num_decoded[direction] += 1
+        decoded = self._decoded.pop((direction, index), None)
+        return self._decode(direction, index) if decoded is None else decoded.result()
 
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
         self._encodings.append(self._encoder.submit(self._encode, direction, index, output))
+        if len(self._encodings) > self._window:
+            self._encodings[-self._window - 1].exception()  # This waits. `flush` raises the error.
         self._check()
 
     def wait(self) -> None:
@@ -295,6 +310,17 @@ class RelayLink(PipelineLink):
     def _wake(self, _: object) -> None:
         self._session.wake()
 
+    def _find_codes(self, direction: Direction, index: int) -> Tensor | None:
+        future = self._received[direction, index]
+        received = future.result() if future.done() else None
+        return None if received is None else received.codes
+
+    def _decode(self, direction: Direction, index: int) -> Tensor:
+        codes = self._find_codes(direction, index)
+        assert codes is not None
+        shape = boundary_shape(self._model, self._batch.microbatches[index])
+        return decode_input(codes, direction, shape, self._config)
+
     def _encode(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
         encoded = encode_output(output, self._config)
         self._outputs[index] = MicrobatchOutput(losses=encoded.losses)
@@ -329,7 +355,7 @@ class RelayLink(PipelineLink):
             self._put([key for key in list(self._sent) if not digests.find(key.stage, key.direction, key.microbatch)])
 
     def _get(self, key: TensorKey) -> _Received | None:
-        """Wait for a neighbour's tensor, and decode it.
+        """Wait for a neighbour's tensor.
 
         A malformed tensor is treated as if it never arrived, and is asked for again. After a restart of the relay,
         its sender can replace it, and the verifier would then blame this stage for the stall.
@@ -341,8 +367,7 @@ class RelayLink(PipelineLink):
             try:
                 data = self._coordinator.get_tensor(self._session.job_id, key, max_bytes=max_bytes, wait=_POLL_SECONDS)
                 if data is not None:
-                    codes = load_boundary(data, key.direction, shape, config)
-                    return _Received(digest_blob(data), decode_input(codes, key.direction, shape, config))
+                    return _Received(digest_blob(data), load_boundary(data, key.direction, shape, config))
                 self._closed.wait(_PAUSE_SECONDS)
             except CoordinatorUnavailableError:
                 self._closed.wait(RETRY_SECONDS)

@@ -17,7 +17,13 @@ from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from testbed.estimates import estimate_rent, to_dollars
-from testbed.job_requests import LONGEST_DEADLINE, make_large_request, make_lora_request, make_smallest_request
+from testbed.job_requests import (
+    LONGEST_DEADLINE,
+    make_large_request,
+    make_lora_request,
+    make_small_pc_request,
+    make_smallest_request,
+)
 from testbed.machines import MACHINES
 
 PRICED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
@@ -31,6 +37,7 @@ SIZED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
     "LoRA on 8B": PRICED_JOBS["LoRA on 8B, native"],
     "QLoRA on 70B": partial(make_lora_request, "Llama-3.3-70B", quantization="nf4"),
     **{f"Pretraining {name}": partial(make_smallest_request, name) for name in ("1.1B", "4B", "8B")},
+    "8B in eight stages": partial(make_small_pc_request, stages=8, compute_class="native"),
 }
 
 
@@ -77,10 +84,12 @@ def _list_prices(request: JobRequest, plan: JobPlan) -> dict[str, str]:
 def _list_needs(plan: JobPlan) -> dict[str, str]:
     spec = plan.spec
     smallest = choose_memory_plan(memory_plans(spec.by_class[-1], plan.workload.worker, "worker"))
+    verifying = choose_memory_plan(memory_plans(spec.by_class[-1], plan.workload.verifier, "verifier"))
     base_bytes = stored_base_bytes(spec.model)
     sizes = {
         "GPU memory": smallest.device_bytes,
-        "Free RAM": smallest.host_bytes,
+        "A worker's free RAM": smallest.host_bytes,
+        "The verifier's free RAM": verifying.host_bytes,
         "A worker's disk": base_bytes + worker_disk_bytes(spec),
         "The verifier's disk": base_bytes + verifier_disk_bytes(spec),
     }

@@ -7,6 +7,7 @@ while it merges the second, with trial merges as after a rise of the loss. It th
 A role's memory is the sum of Linux's RssAnon and RssShmem over its program and its job process, less an idle
 interpreter for each. The pages of mapped files do not count, because the kernel drops them when it needs the room.
 `--in-memory` is the control, which maps no file. `--one-step` runs only a worker's step, for a much larger model.
+With `--stages`, that worker has the first stage of a pipeline. On a CPU, its RAM also holds the stage's gradient.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -50,6 +52,7 @@ from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
+from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.corpus import small_llama, standard_library
 from testbed.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from verifier import service as verifier_service
@@ -119,11 +122,15 @@ def measure(spec: JobSpec, *, in_memory: bool) -> dict[str, list[int]]:
 def measure_one_step(spec: JobSpec) -> dict[str, list[int]]:
     """Take a local step and an outer step in this process and its child, and return the result of `watch_peaks`."""
     config = training_config(spec)
-    batch = train_batch(spec, standard_library().corpus(spec.model.seq_len), 0, 0, steps=1)
+    corpus = standard_library().corpus(spec.model.seq_len)
     with watch_peaks({"worker": os.getpid()}) as peaks, JobProcess(spec, [0], Devices(), role="worker") as process:
         [stage] = process.stages
         state = Checkpoint.initial(stage, spec.seed)
-        update = compute_update(stage, state.weights, batch, config=config, with_secret=True)
+        if stage.is_last:
+            batch = train_batch(spec, corpus, 0, 0, steps=1)
+            update = compute_update(stage, state.weights, batch, config=config, with_secret=True)
+        else:  # The qualifying step needs no neighbours.
+            update = compute_qualifying_claim(stage, spec, corpus).update
         blob = encode_update(update)
         state = apply_merged(stage, state, update.gradient, config=config, steps=range(1))
         print(
@@ -207,6 +214,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=128, help="at 128, a layer has 3.2 million parameters")
     parser.add_argument("--in-memory", action="store_true")
     parser.add_argument("--one-step", action="store_true")
+    parser.add_argument("--stages", type=int, default=1, help="only with --one-step")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     # A child finds the function by its module's name, which must not be `__main__`.
@@ -222,6 +230,8 @@ def main() -> None:
     smallest: dict[str, tuple[int, int]] = {}
     for layers in sorted(arguments.layers):
         spec = make_job(layers, arguments.width)
+        if arguments.one_step:
+            spec = replace(spec, parallelism=replace(spec.parallelism, stages=arguments.stages))
         size = vector_sizes(spec)[0] // 4
         peaks = measure_one_step(spec) if arguments.one_step else measure(spec, in_memory=arguments.in_memory)
         for role, sizes in peaks.items():

@@ -7,6 +7,9 @@ It runs with two layers and with three, and the other layers are extrapolated. K
 that the stage launches before it waits for those copies. The control lets no copy overlap.
 
 The portable class is traced with its eager kernels, which need the most memory. They are not timed.
+
+`--stages` traces the peaks of a pipeline instead: those of its first, its deepest and its last stage, with all their
+layers, in two local steps.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.estimates.step_time import COPY_SPEED
-from sentinel_market.node.memory import memory_plans
+from sentinel_market.node.memory import list_memory_plans, memory_plans
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from testbed.job_requests import CONFIGS
@@ -112,6 +115,49 @@ def trace_whole_step(spec: JobSpec, *, streams: bool) -> Trace:
     more = spec.model.num_layers - 3
     totals = {name: value + more * (value - getattr(two, name)) for name, value in vars(three).items()}
     return replace(Trace(**totals), peak_bytes=three.peak_bytes)
+
+
+def make_pipeline_spec(name: str, kind: str, stages: int, *, optimizer: str = "muon") -> JobSpec:
+    """Return a pipeline with 32,768 tokens in a step for each stage, and tensors of 4 bits between the stages."""
+    spec = make_spec(name, kind, optimizer=optimizer, rows=32 * stages)
+    training = replace(spec.training, microbatch_size=1, activation_bits=4)
+    return replace(spec, training=training, parallelism=replace(spec.parallelism, stages=stages))
+
+
+def trace_stage_peak(spec: JobSpec, stage: int) -> int:
+    """Return the GPU memory of a pipeline stage that streams its trained layers, with the CUDA context."""
+    module = importlib.import_module("lab.bench.offloading")
+    peak: int = call_on_gpu(Gpu(has_values=False, memory_gib=1024), module._trace_stage_on_gpu, spec, stage)
+    return peak
+
+
+def _trace_stage_on_gpu(spec: JobSpec, index: int) -> int:
+    """Take two steps of two groups. The first group is kept for its backward pass, and the second is repeated."""
+    config, size = training_config(spec), memory.offloaded_group(spec)
+    stage = make_stage(spec, index, "cuda", group=size, max_kept=size)
+    tokens = torch.ones(config.microbatch_size, spec.model.seq_len, dtype=torch.int64)
+    boundary = torch.zeros(*tokens.shape, spec.model.dim)
+    forward = Microbatch(tokens, tokens, activation=None if stage.is_first else boundary)
+    passes = [forward] if stage.is_last else [forward, replace(forward, output_gradient=boundary)]
+    stage.load_weights(torch.empty(stage.size))
+    with _untouched_host_memory():
+        for _ in range(2):
+            for microbatch in passes:
+                stage.run_microbatches([microbatch] * 2 * size, config, tokens.numel())
+            stage.step_locally(config.learning_rate, config)
+    return torch.cuda.max_memory_allocated() + CONTEXT_BYTES
+
+
+def _describe_stages(spec: JobSpec) -> Iterator[str]:
+    counts = spec.model.layers_per_stage(spec.parallelism.stages)
+    yield f"the stages have {counts} layers"
+    for stage in sorted({0, memory.deepest_stage(spec), len(counts) - 1}):
+        planned = memory.GPU_RUNTIME_BYTES + memory.offloaded_device_bytes(spec, stage, "cuda")
+        peak = trace_stage_peak(spec, stage)
+        yield f"stage {stage}: GPU {peak / 1e9:.1f} GB (planned {planned / 1e9:.1f})"
+    for role in ("worker", "verifier"):
+        plan = list_memory_plans(spec, on_gpu=True, is_verifier=role == "verifier")[-1]
+        yield f"a {role} plans {plan.device_bytes / 1e9:.1f} GB of GPU and {plan.host_bytes / 1e9:.1f} GB of RAM"
 
 
 def _count_copied(launches: Sequence[Launch]) -> int:
@@ -191,8 +237,14 @@ def main() -> None:
     parser.add_argument("--kind", choices=("bf16", "portable"), default="bf16")
     parser.add_argument("--optimizer", choices=("muon", "adamw"), default="muon")
     parser.add_argument("--memory-only", action="store_true", help="trace only the peak, which takes a third as long")
+    parser.add_argument("--stages", type=int, default=1)
     arguments = parser.parse_args()
     for name in arguments.models:
+        if arguments.stages > 1:
+            spec = make_pipeline_spec(name, arguments.kind, arguments.stages, optimizer=arguments.optimizer)
+            for line in _describe_stages(spec):
+                print(f"{name}, {arguments.kind}, {arguments.optimizer}, {line}", flush=True)
+            continue
         spec = make_spec(name, arguments.kind, optimizer=arguments.optimizer)
         is_timed = arguments.kind == "bf16" and not arguments.memory_only
         print(f"{name}, {arguments.kind}, {arguments.optimizer}: {_describe(spec, is_timed=is_timed)}", flush=True)

@@ -8,6 +8,7 @@ from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.memory import (
     MemoryPlan,
+    deepest_stage,
     needs_activation_checkpointing,
     offloaded_bytes_per_step,
     streamed_bytes_per_step,
@@ -28,7 +29,7 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         microbatch_size=spec.training.microbatch_size,
         local_steps=spec.training.local_steps,
         inner_optimizer=spec.training.optimizer,
-        activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
+        activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, deepest_stage(spec)),
         portable=spec.compute_class.is_portable,
         streaming=streaming,
     )

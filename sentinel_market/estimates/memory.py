@@ -4,7 +4,7 @@ Start at `list_stage_plans`, for a process that trains one pipeline stage, and a
 that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
 of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
 that pass through a streamed layer together (see `stages.streaming`), or RESIDENT. Local steps that train all weights
-in one stage stream with the whole step as one group (see `stages.offloading`). `_plan_offloading` has their memory.
+stream their trained layers (see `stages.offloading`), and have one such plan, whose group is `offloaded_group`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from sentinel_market.engine.compute.chunks import (
     max_decoded_elements,
 )
 from sentinel_market.engine.compute.products import MAX_TERMS, MAX_TOKENS
-from sentinel_market.engine.config.spec import ModelSection, Precision, TrainSpec
+from sentinel_market.engine.config.boundaries import boundary_bytes
+from sentinel_market.engine.config.spec import ModelSection, Precision, TrainSpec, loss_check_rows
 from sentinel_market.engine.models.architecture import cache_sizes, kept_attention_scores, read_size
 from sentinel_market.engine.models.layout import (
     ALIGNMENT,
@@ -35,6 +36,7 @@ from sentinel_market.engine.models.layout import (
 )
 from sentinel_market.engine.models.quantization import quantized_bytes
 from sentinel_market.engine.models.quantized_files import get_quantized_parameters
+from sentinel_market.engine.steps.pipeline import max_in_flight
 
 PROGRAM_BYTES: Final = 500 << 20
 """The memory that Python takes with torch and transformers loaded."""
@@ -46,14 +48,14 @@ RESIDENT: Final = 0
 # The most tokens in a streamed group.
 # At this many tokens, a GPU computes a layer for longer than a solid-state disk takes to read the next one.
 _MAX_GROUP_TOKENS: Final = 8192
+# The same for a pipeline stage with trained layers. A GPU then computes about as long as it copies the stage's weights.
+_PIPELINE_GROUP_TOKENS: Final = 4096
 # A streamed microbatch keeps this many tensors of the model's width on the device, such as its input and a gradient.
 _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
 _CODE_BYTES: Final = 2
 # The digest of a shard takes this much as a Python string in a tuple.
 _SHARD_DIGEST_BYTES: Final = 136
-# No stage has more layers than the first.
-_DEEPEST_STAGE: Final = 0
 # The mean bytes per activation under autocast: the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
 # The bytes per 4-bit weight during decoding: an index, an fp32 value, and the portable class's rounded copy.
@@ -84,6 +86,12 @@ _HEAD_COPIES: Final = 4
 # While a layer computes, the device holds this many tensors of its size: two layers in fp32 with their optimizer
 # state, the gradient so far, and a microbatch's gradient. Only an update's first step prefetches a layer in fp32.
 _LAYER_COPIES: Final = {"muon": 6, "adamw": 7}
+# A pipeline stage needs fewer beside its gradient: two layers, and a microbatch's gradient.
+_PIPELINE_LAYER_COPIES: Final = 3
+# Its embedding needs this many tensors of its size: the weights with their codes, or a microbatch's gradient.
+_EMBEDDING_COPIES: Final = 2
+# A worker holds this many groups of boundary tensors in fp32, while it decodes, computes and encodes them.
+_DECODED_GROUPS: Final = 12
 # Without adapters, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
 _OFFLOADED_STATE_COPIES: Final = 4
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
@@ -148,8 +156,9 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
             plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
         else:
             plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
-    if spec.training.has_local_steps and not spec.model.is_lora and spec.parallelism.stages == 1:
-        plans.append(_plan_offloading(spec, on_gpu=on_gpu, num_vectors=num_vectors))
+    if _can_offload(spec):
+        host = max(_offloaded_host_bytes(spec, stage, num_vectors=num_vectors) for stage in _stages(spec))
+        plans.append(_plan_offloading(spec, host, on_gpu=on_gpu))
     return tuple(plans)
 
 
@@ -158,7 +167,7 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
     local_state = sum(_local_state_bytes(spec, stage) for stage in _stages(spec))
     plans = []
     for group in group_sizes(spec):
-        host = _common_bytes(spec) + state.host_bytes + _waiting_bytes(spec, _DEEPEST_STAGE, group)
+        host = _common_bytes(spec) + state.host_bytes + _waiting_bytes(spec, deepest_stage(spec), group)
         largest_pass = local_state + max(
             _pass_bytes(spec, stage, "cuda" if on_gpu else "cpu", group=group) for stage in _stages(spec)
         )
@@ -170,24 +179,74 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
             # The vectors that are allocated after the passes reuse the memory of the freed activations.
             activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
             plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
+    if _can_offload(spec):
+        # The gradient of each stage waits on the host until all stages have finished their passes.
+        passes = offloaded_group(spec) * offloaded_pass_bytes(spec, deepest_stage(spec))
+        host = _common_bytes(spec) + state.host_bytes + local_state + sum(vector_sizes(spec)) + passes
+        plans.append(_plan_offloading(spec, host, on_gpu=on_gpu))
     return tuple(plans)
 
 
-def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> MemoryPlan:
-    """Return the plan of local steps that stream their trained layers."""
-    group = spec.training.num_microbatches
-    host = _stage_state_bytes(spec, 0, group, num_vectors=num_vectors) + _local_state_bytes(spec, 0)
+def _can_offload(spec: TrainSpec) -> bool:
+    return spec.training.has_local_steps and not spec.model.is_lora
 
-    table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
-    in_head = _HEAD_COPIES * table + _logit_bytes(spec)
-    in_layer = _LAYER_COPIES[spec.training.optimizer] * _FLOAT_BYTES * spec.model.layer_trained
-    in_layer += max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
-    in_layer += table  # The gradient of a tied table waits for the backward pass of the embedding.
-    device = max(in_head, in_layer) + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES)
-    device += _workspace_bytes(spec, "cuda" if on_gpu else "cpu")
+
+def offloaded_group(spec: TrainSpec) -> int:
+    """Return the microbatches that share one load of trained layers. A whole model takes the whole step."""
+    num_microbatches = spec.training.num_microbatches
+    if spec.parallelism.stages == 1:
+        return num_microbatches
+    return max(1, min(num_microbatches, _PIPELINE_GROUP_TOKENS // _microbatch_tokens(spec)))
+
+
+def offloaded_pass_bytes(spec: TrainSpec, stage: int) -> int:
+    """Return what a pipeline stage with streamed trained layers keeps on the host for one forward pass."""
+    return (_num_layers(spec, stage) + 1) * _activation_bytes(spec)
+
+
+def _plan_offloading(spec: TrainSpec, host_bytes: int, *, on_gpu: bool) -> MemoryPlan:
+    """Return the plan of local steps that stream their trained layers, given what stays on the host."""
+    group = offloaded_group(spec)
+    device = max(offloaded_device_bytes(spec, stage, "cuda" if on_gpu else "cpu") for stage in _stages(spec))
     if on_gpu:
-        return MemoryPlan(group, host + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)
-    return MemoryPlan(group, host + device, 0)
+        return MemoryPlan(group, host_bytes + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)
+    return MemoryPlan(group, host_bytes + device, 0)
+
+
+def _offloaded_host_bytes(spec: TrainSpec, stage: int, *, num_vectors: int) -> int:
+    """Return the main memory of one stage that streams its trained layers."""
+    group = offloaded_group(spec)
+    total = _stage_state_bytes(spec, stage, group, num_vectors=num_vectors) + _local_state_bytes(spec, stage)
+    if stage < spec.parallelism.stages - 1:
+        total += _count_in_flight(spec, stage, group) * offloaded_pass_bytes(spec, stage)
+    return total
+
+
+def offloaded_device_bytes(spec: TrainSpec, stage: int, device_type: str) -> int:
+    """Return the device memory of a stage that streams its trained layers, without the runtime."""
+    model, stages, group = spec.model, spec.parallelism.stages, offloaded_group(spec)
+    table = _FLOAT_BYTES * model.vocab_size * model.dim
+    layer = _FLOAT_BYTES * model.layer_trained
+    computing = max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
+    if stages == 1:
+        # The gradient of a tied table waits for the backward pass of the embedding.
+        in_layer = _LAYER_COPIES[spec.training.optimizer] * layer + computing + table
+        peak = max(in_layer, _HEAD_COPIES * table + _logit_bytes(spec))
+        return peak + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES) + _workspace_bytes(spec, device_type)
+
+    held = _vector_bytes(spec, stage) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
+    peak = _PIPELINE_LAYER_COPIES * layer + computing
+    if stage in (0, stages - 1) and not model.table_size:
+        held += table  # A frozen table stays on the device.
+    if stage == 0:
+        peak = max(peak, _EMBEDDING_COPIES * _FLOAT_BYTES * model.table_size)
+    elif stage == stages - 1:  # `held` has one copy of the head already.
+        peak = max(peak, (_HEAD_COPIES - 1) * table + _logit_bytes(spec))
+    peak += _workspace_bytes(spec, device_type)
+    if stage == stages - 1 and spec.compute_class.is_portable:
+        # Under a dispatch mode, autograd adds the gradients of two chunks of logits into one more copy of the head.
+        peak = max(peak, _HEAD_COPIES * _FLOAT_BYTES * model.table_size)
+    return held + peak
 
 
 def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
@@ -213,7 +272,7 @@ def pipeline_state(spec: TrainSpec) -> PipelineState:
     sizes = vector_sizes(spec)
     vectors = _PIPELINE_VECTORS * sum(sizes) + 2 * _PASS_VECTORS * max(sizes)
     # The boundary tensors of two steps stay in memory, while one stage computes new tensors.
-    boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec)
+    boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec) + _evaluated_bytes(spec)
     return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
 
 
@@ -221,7 +280,14 @@ def replay_state(spec: TrainSpec, *, on_gpu: bool) -> PipelineState:
     """Return the state of a process that replays local steps in all stages. It has the vectors of all their workers."""
     sizes = vector_sizes(spec)
     vectors = 0 if on_gpu else _STAGE_VECTORS * sum(sizes)
-    return PipelineState(vectors + (len(sizes) + 1) * step_boundary_bytes(spec), _DEVICE_VECTORS * sum(sizes))
+    boundaries = (len(sizes) + 1) * step_boundary_bytes(spec) + _evaluated_bytes(spec)
+    return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
+
+
+def _evaluated_bytes(spec: TrainSpec) -> int:
+    """Return the activations that pass between two stages in an evaluation or a loss check, without quantization."""
+    sequences = max(spec.training.eval_sequences, loss_check_rows(spec.model.seq_len))
+    return _FLOAT_BYTES * sequences * spec.model.seq_len * spec.model.dim
 
 
 def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
@@ -232,6 +298,12 @@ def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, devi
     return min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes))
 
 
+def deepest_stage(spec: TrainSpec) -> int:
+    """Return the first of the stages with the most layers."""
+    counts = spec.model.layers_per_stage(spec.parallelism.stages)
+    return counts.index(max(counts))
+
+
 def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
     """Return whether this stage is built with `checkpoint_activations=True`, at the cost of a second forward pass."""
     return _num_layers(spec, stage) * _layer_bytes(spec, "fp32") > _MAX_KEPT_BYTES
@@ -239,14 +311,14 @@ def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
 
 def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryPlan:
     """Return the plan with as many kept layers as fit beside it on a GPU with this much free memory."""
-    if plan.group != RESIDENT or not needs_activation_checkpointing(spec, _DEEPEST_STAGE):
+    if plan.group != RESIDENT or not needs_activation_checkpointing(spec, deepest_stage(spec)):
         return plan
     layer_bytes = _layer_bytes(spec, spec.training.precision)
     # An optimizer on the GPU needs the quantized gradient and one of its vectors only after the passes.
     idle_bytes = decoded_update_bytes(spec) + sum(vector_sizes(spec)) if plan.device_optimizer else 0
     spare_bytes = _SPARE_SHARE * (device_bytes - plan.device_bytes)
     num_fitting = int((idle_bytes + spare_bytes) / layer_bytes)
-    num_kept = min(max(0, num_fitting), _num_layers(spec, _DEEPEST_STAGE))
+    num_kept = min(max(0, num_fitting), _num_layers(spec, deepest_stage(spec)))
     added_bytes = max(0, num_kept * layer_bytes - idle_bytes)
     return plan._replace(kept_layers=num_kept, device_bytes=plan.device_bytes + added_bytes)
 
@@ -282,11 +354,18 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
     return num_groups * num_passes * layer_bytes
 
 
+@lru_cache(maxsize=256)  # The quote needs it for each machine that it tries.
 def offloaded_bytes_per_step(spec: TrainSpec) -> int:
-    """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
-    # The forward pass reads the weights' codes. The backward pass reads them with their moments, and writes all back.
-    layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    return _CODE_BYTES * flat_size(spec.model, 0, 1) + 2 * (_local_state_bytes(spec, 0) + layer_inputs)
+    """Return the most bytes that a stage with streamed trained layers copies to and from its device in a step."""
+    stages, num_microbatches = spec.parallelism.stages, spec.training.num_microbatches
+    # A whole model reads the weights' codes for its forward pass, and a pipeline stage for both passes of each group.
+    num_loads = 1 if stages == 1 else 2 * math.ceil(num_microbatches / offloaded_group(spec))
+    # The optimizer reads the codes with their moments, and writes all back.
+    return max(
+        num_loads * _CODE_BYTES * flat_size(spec.model, stage, stages)
+        + 2 * (_local_state_bytes(spec, stage) + _waiting_bytes(spec, stage, num_microbatches))
+        for stage in range(stages)
+    )
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
@@ -358,7 +437,19 @@ def _generated_row_bytes(model: ModelSection, precision: Precision) -> int:
 def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: int) -> int:
     """Return the main memory of training one stage, without the base model and the passes."""
     tensors = 2 * step_boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
+    if spec.parallelism.stages > 1:
+        size = max(1, group)
+        tensors += (_count_in_flight(spec, stage, size) + _DECODED_GROUPS * size) * _activation_bytes(spec)
     return _common_bytes(spec) + num_vectors * _vector_bytes(spec, stage) + tensors
+
+
+def _count_in_flight(spec: TrainSpec, stage: int, group: int) -> int:
+    return min(spec.training.num_microbatches, max_in_flight(stage, spec.parallelism.stages, group))
+
+
+def _activation_bytes(spec: TrainSpec) -> int:
+    """Return the size of a microbatch between two layers, in fp32."""
+    return _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.dim
 
 
 def _common_bytes(spec: TrainSpec) -> int:
@@ -370,7 +461,7 @@ def _common_bytes(spec: TrainSpec) -> int:
 
 def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
     """Return the size of the layers' inputs that wait on the host for the backward pass of a streamed group."""
-    return _FLOAT_BYTES * group * _num_layers(spec, stage) * _microbatch_tokens(spec) * spec.model.dim
+    return group * _num_layers(spec, stage) * _activation_bytes(spec)
 
 
 def _pinned_bytes(spec: TrainSpec, group: int) -> int:
@@ -492,10 +583,12 @@ def _mask_row(model: ModelSection, *, portable: bool) -> int:
 
 
 def step_boundary_bytes(spec: TrainSpec) -> int:
-    """Return the size of the activations and their gradients that pass between two stages in one step."""
+    """Return the size of the encoded activations and gradients that pass between two stages in one step."""
     if spec.parallelism.stages == 1:
         return 0
-    return 2 * _FLOAT_BYTES * spec.training.batch_size * spec.model.seq_len * spec.model.dim
+    training = spec.training
+    shape = min(training.microbatch_size, training.batch_size), spec.model.seq_len, spec.model.dim
+    return 2 * training.num_microbatches * boundary_bytes(training, shape, "forward")
 
 
 class _FrozenBytes(NamedTuple):

@@ -10,7 +10,7 @@ from sentinel_market.engine.compute.device import free_device_memory
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.engine.layers.layer_runner import LayerRunner
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.stages.offloading import OffloadedStage
+from sentinel_market.engine.stages.offloading import OffloadedPipelineStage, OffloadedStage
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.memory import MemoryPlan, choose_memory_plan
@@ -42,8 +42,12 @@ def make_stage(
     if group == memory.RESIDENT:
         checkpoints = memory.needs_activation_checkpointing(spec, stage)
         build = partial(StageModel, checkpoint_activations=checkpoints, max_kept=max_kept)
+    elif spec.model.is_lora:
+        build = partial(StreamedStage, group_size=group)
+    elif spec.parallelism.stages == 1:
+        build = partial(OffloadedStage, group_size=group)
     else:
-        build = partial(StreamedStage if spec.model.is_lora else OffloadedStage, group_size=group)
+        build = partial(OffloadedPipelineStage, group_size=group, max_kept=max_kept)
     return build(
         spec.model,
         stage,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sentinel_market.engine.config.spec import ModelSection, layers_per_stage
+from sentinel_market.engine.config.spec import ModelSection
 
 
 def forward_flops(model: ModelSection, length: int) -> int:
@@ -18,7 +18,7 @@ def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
         return 0
     num_tables = 1 if stages > 1 or model.has_tied_embeddings else 2
     table_bytes = model.vocab_size * model.dim * model.base_bits // 8
-    return max(layers_per_stage(model.num_layers, stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
+    return max(model.layers_per_stage(stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
 
 
 def download_bytes(model: ModelSection) -> int:

@@ -17,7 +17,6 @@ from sentinel_market.engine.config.spec import (
     ParallelismSection,
     Precision,
     TrainingSection,
-    layers_per_stage,
 )
 from sentinel_market.estimates.hardware import Hardware
 from sentinel_market.estimates.sizes import forward_flops
@@ -82,6 +81,8 @@ class Workload:
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
         device_optimizer: See `MemoryPlan`. Only a local run has it.
+        all_stages: Whether the machine computes all stages in turn. The times of a stage are then the mean over the
+            stages, and not those of the largest stage.
     """
 
     model: ModelSection
@@ -98,6 +99,7 @@ class Workload:
     portable: bool = False
     streaming: Streaming | None = None
     device_optimizer: bool = False
+    all_stages: bool = False
 
     @property
     def has_local_steps(self) -> bool:
@@ -161,8 +163,15 @@ class Workload:
 
     def compute_seconds(self, batch_size: int) -> float:
         """Return how long the largest stage computes a step."""
-        share = largest_share(self.model, self.parallelism.stages)
+        share = self._stage_share(head_layers=self.model.table_size / self.model.layer_active_weights)
         return self.num_passes * self.pass_seconds(batch_size) * share
+
+    def _stage_share(self, head_layers: float = 0.0) -> float:
+        """Return the largest stage's share of the layers, if the head counts as this many."""
+        if self.all_stages:
+            return 1 / self.parallelism.stages
+        counts = self.model.layers_per_stage(self.parallelism.stages)
+        return max(*counts, counts[-1] + head_layers) / (self.model.num_layers + head_layers)
 
     def optimizer_seconds(self) -> float:
         """Return how long it takes to clip, quantize and apply one stage's gradient."""
@@ -180,7 +189,7 @@ class Workload:
         """Return how long the device runs the largest stage's optimizer in each local step, or 0 without those."""
         if not self.has_local_steps:
             return 0.0
-        share = largest_share(self.model, self.parallelism.stages)
+        share = self._stage_share()
         muon = share * self._orthogonalizing_seconds() if self.optimizer == "muon" else 0.0
         if not self.hardware.has_gpu:
             return muon + self.num_trained * _INNER_SECONDS_PER_PARAMETER_ON_CPU
@@ -213,11 +222,6 @@ class Workload:
 def loading_seconds(streaming: Streaming | None) -> float:
     """Return how long a step reads or copies layers, while it computes."""
     return 0.0 if streaming is None else streaming.loading_seconds
-
-
-def largest_share(model: ModelSection, stages: int) -> float:
-    """Return the largest stage's share of the layers."""
-    return max(layers_per_stage(model.num_layers, stages)) / model.num_layers
 
 
 def count_evaluations(training: TrainingSection) -> int:

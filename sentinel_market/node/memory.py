@@ -52,7 +52,7 @@ def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
     A verifier pauses a running replay to merge or evaluate. `plan` already includes the state of that replay.
     """
     temporary = _ENCODING_BYTES * largest_chunk_size(spec)
-    scales = vector_sizes(spec)[0] // _SCALES_DIVISOR
+    scales = max(vector_sizes(spec)) // _SCALES_DIVISOR
     return plan._replace(host_bytes=plan.host_bytes + _CHUNK_BYTES + scales + temporary)
 
 

@@ -34,6 +34,7 @@ from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.steps.pipeline import max_in_flight
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -174,15 +175,19 @@ def build_stage(
         recomputes = needs_activation_checkpointing(spec, stage)
         _stages[stage] = ShardedStage(spec, stage, _device, checkpoint_activations=recomputes)
     else:
-        keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
-        max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
+        keeps_passes = role == "worker" and stage < spec.parallelism.stages - 1
+        max_kept = _count_kept_passes(spec, stage, group) if keeps_passes else 0
         for key, in_class in zip((stage, PORTABLE_KEY), spec.by_class, strict=False):
             _stages[key] = make_stage(in_class, stage, _device, group=group, max_kept=max_kept, layer_runner=_runner)
     return _stages[stage].specs
 
 
-def _count_kept_passes(spec: JobSpec, stage: int) -> int:
-    """Return how many forward passes can keep their activations for backward, in an eighth of the spare memory."""
+def _count_kept_passes(spec: JobSpec, stage: int, group: int) -> int:
+    """Return how many forward passes keep their activations: the planned ones, and an eighth of the spare memory."""
+    if group != memory.RESIDENT:
+        spare = free_memory() - list_rank_plans(spec, _device, role="worker")[-1].host_bytes
+        num_planned = max_in_flight(stage, spec.parallelism.stages, group)
+        return num_planned + max(0, spare) // (8 * memory.offloaded_pass_bytes(spec, stage))
     _, host_bytes, device_bytes, *_ = list_rank_plans(spec, _device, role="worker")[0]
     free_on_gpu = free_device_memory(_device)
     if free_on_gpu is None or memory.needs_activation_checkpointing(spec, stage):
@@ -216,6 +221,9 @@ def run_microbatches(
     """Run the passes, keeping the activations of `kept_layers` layers, or of none after an out-of-memory error."""
     global _ran_out_of_memory  # noqa: PLW0603
     model = _stages[key]
+    for other in _stages.values():  # A replay that has ended early may have left a gradient on the device too.
+        if other is not model:
+            other.offload_gradient()
     # A stage that keeps whole passes moves them to the host, which has room only for the inputs of the layers.
     if kept_layers and not model.max_kept and not _ran_out_of_memory:
         _keep_layers(kept_layers)

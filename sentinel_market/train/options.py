@@ -306,7 +306,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     stages: spec.Stages | None = option(
         None,
-        "Number of pipeline stages. Default: 1.",
+        "Number of pipeline stages. Default: 1, or for full training on a network the fewest that fit the workers.",
         group=COMPUTE,
         inherit="fixed",
     )

@@ -5,6 +5,7 @@ A benchmark's own program does the same with `rank.admit_job = admit_streamed`, 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,15 +21,22 @@ def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank, "admit_job", _admit_job)
 
 
+def stream_as_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let workers stream in groups of two microbatches, while verifiers hold their stages."""
+    monkeypatch.setattr(rank, "admit_job", partial(_admit_job, streaming_role="worker"))
+
+
 def admit_streamed(spec: JobSpec, _policy: ModelPolicy | None, role: rank.Role, _num_ranks: int) -> MemoryPlan:
     """Return the fastest plan that streams, in place of `rank.admit_job`."""
     return rank.list_rank_plans(spec, rank._device, role=role)[1]
 
 
-def _admit_job(spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_ranks: int) -> MemoryPlan:
+def _admit_job(
+    spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_ranks: int, streaming_role: rank.Role = "verifier"
+) -> MemoryPlan:
     """This runs in the child, whose `rank` is not patched."""
     plan = rank.admit_job(spec, policy, role, num_ranks)
-    return plan._replace(group=2) if role == "verifier" else plan
+    return plan._replace(group=2) if role == streaming_role else plan
 
 
 def record_loads(model: Any) -> list[int]:

@@ -22,7 +22,7 @@ from sentinel_market.engine.models.store import add_base_model
 from sentinel_market.train import tune
 from sentinel_market.train.output import export
 from sentinel_market.train.output.blobs import decode_trained
-from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.utils import version
@@ -44,6 +44,7 @@ PINS = {
     15: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     16: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     17: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
+    18: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
 }
 """The pins of each numerics version. Add an entry, and never edit one."""
 
@@ -137,6 +138,20 @@ def test_a_checkpoint_can_be_continued(name: str) -> None:
     assert digest_blob(manifest) == earlier.start.checkpoint
     states = decode_checkpoints(earlier.spec.model, stages)
     assert [state.digest() for state in states] == [digest_blob(stage) for stage in stages]
+
+
+@pytest.mark.parametrize(("local_steps", "expected"), [(0, (4, 4)), (2, (5, 3))])
+@pytest.mark.usefixtures("sentinel")
+def test_a_pipeline_of_an_earlier_release_keeps_its_cut(local_steps: int, expected: tuple[int, ...]) -> None:
+    path = unpack("release-0.29.0/result") / RECORD_FILE
+    content = json.loads(path.read_text())
+    spec = content["spec"]
+    spec["parallelism"]["stages"] = 2
+    spec["training"] |= {"local_steps": local_steps, "optimizer": "adamw", "bits": 8}
+    table_size = spec["model"]["vocab_size"] * spec["model"]["dim"]
+    spec["model"] |= {"num_layers": 8, "layer_trained": table_size // 2, "architecture": "{}"}
+    path.write_text(json.dumps(content))
+    assert read_record(path.parent).spec.model.layers_per_stage(2) == expected
 
 
 @pytest.mark.slow

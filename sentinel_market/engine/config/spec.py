@@ -123,6 +123,7 @@ class ModelSection:
         layer_weights: The number of elements in the matrices of an average transformer block, with its adapters.
         layer_active_weights: The part of `layer_weights` that one token uses. It is smaller in a mixture of experts.
         layer_trained: The most trained parameters in one transformer block.
+        even_cut: Whether the cut into stages ignores the embedding and the head, as in releases up to 0.29.
     """
 
     name: Annotated[str, Field(max_length=1024)]
@@ -148,6 +149,7 @@ class ModelSection:
     layer_weights: Annotated[int, Field(ge=1, le=2**40)] = 0
     layer_active_weights: Annotated[int, Field(ge=1, le=2**40)] = 0
     layer_trained: Annotated[int, Field(ge=1, le=2**40)] = 0
+    even_cut: Annotated[bool, Field(exclude_if=operator.not_)] = False
 
     @property
     def is_on_hub(self) -> bool:
@@ -181,15 +183,31 @@ class ModelSection:
             return num_weights * 9 // 16  # NF4 has 36 bytes for 64 weights. gpt-oss in MXFP4 is within 4 % of that.
         return num_weights * (self.base_bits if precision == "fp32" else 16) // 8
 
+    @property
+    def table_size(self) -> int:
+        """The parameters of the embedding, or of the head, that a pipeline trains. It freezes a tied table."""
+        return 0 if self.is_lora or self.has_tied_embeddings else self.vocab_size * self.dim
+
+    def layers_per_stage(self, stages: int) -> tuple[int, ...]:
+        """Return the number of blocks in each stage, which is at least 1.
+
+        A trained embedding counts as the blocks that have as many parameters. A trained head counts twice, because its
+        backward pass holds several copies of it. Each further block goes to the stage that has the least so far.
+        """
+        table = 0 if self.even_cut else self.table_size
+        embedding, head = (copies * table // max(1, self.layer_trained) for copies in (1, 2))
+        return _cut_layers(self.num_layers, stages, embedding=embedding, head=head)
+
     def trained_in_stage(self, stages: int) -> int:
         """Estimate the trained parameters of the largest of `stages` pipeline stages. `models.layout` is exact."""
-        in_layers = max(layers_per_stage(self.num_layers, stages)) * self.layer_trained
+        sizes = [count * self.layer_trained for count in self.layers_per_stage(stages)]
         if self.is_lora:
-            return in_layers + 2 * len(self.trainable_tokens) * self.dim
-        num_tables = 2 if stages == 1 else 1  # These are the embedding and the head.
-        if self.has_tied_embeddings:
-            num_tables -= 1  # A single stage trains one shared table. A pipeline freezes the table.
-        return in_layers + num_tables * self.vocab_size * self.dim
+            return max(sizes) + 2 * len(self.trainable_tokens) * self.dim
+        if stages == 1 and self.has_tied_embeddings:
+            return sizes[0] + self.vocab_size * self.dim
+        sizes[0] += self.table_size
+        sizes[-1] += self.table_size
+        return max(sizes)
 
 
 @with_config(STRICT)
@@ -547,6 +565,18 @@ class TrainSpec:
         return problems
 
 
+@lru_cache(maxsize=256)
+def _cut_layers(num_layers: int, stages: int, *, embedding: int, head: int) -> tuple[int, ...]:
+    tables = [0] * stages
+    tables[0] += embedding
+    tables[-1] += head
+    counts = [1] * stages
+    for _ in range(num_layers - stages):
+        lightest = min(range(stages), key=lambda stage: (tables[stage] + counts[stage], counts[stage]))
+        counts[lightest] += 1
+    return tuple(counts)
+
+
 @lru_cache(maxsize=64)
 def _parse_architecture(text: str) -> Mapping[str, Any]:
     try:
@@ -572,9 +602,3 @@ def describe_errors(error: ValidationError) -> list[str]:
 def merged_bits(bits: GradientBits) -> GradientBits:
     """Return the bit width of a merged update. A mean has more distinct values than its terms, so it gets 4 or more."""
     return 4 if bits < 4 else bits
-
-
-def layers_per_stage(num_layers: int, stages: int) -> tuple[int, ...]:
-    """Return the number of blocks in each stage. The first stages take the remainder."""
-    quotient, remainder = divmod(num_layers, stages)
-    return tuple(quotient + 1 if stage < remainder else quotient for stage in range(stages))

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from sentinel_market.engine.compute.mapped import join_tensors
-from sentinel_market.engine.config.spec import ModelSection, TrainSpec, layers_per_stage
+from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.models.adapters import EXPERT_MATRICES
 from sentinel_market.engine.models.architecture import get_layers, get_meta_model
 
@@ -102,7 +102,7 @@ def stage_layers(model: ModelSection, stage: int, num_stages: int) -> range:
     """
     if not 0 <= stage < num_stages <= model.num_layers:
         raise ValueError(f"a model of {model.num_layers} layers has no stage {stage} of {num_stages}")
-    counts = layers_per_stage(model.num_layers, num_stages)
+    counts = model.layers_per_stage(num_stages)
     first = sum(counts[:stage])
     return range(first, first + counts[stage])
 

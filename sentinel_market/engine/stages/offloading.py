@@ -1,8 +1,10 @@
 """Layer streaming for local steps that train all weights. The weights and the optimizer state stay on the host.
 
-A step's whole batch goes through one layer before the next. In the backward pass, a layer's gradient is complete when
-the batch has left the layer. The device steps that layer at once and writes it back, so no whole gradient exists.
-A resident `StageModel` clips and steps the same parameter groups in the same order, so both have the same bits.
+In a whole model (`OffloadedStage`), a step's whole batch goes through one layer before the next. In the backward pass,
+a layer's gradient is complete when the batch has left the layer. The device steps that layer at once and writes it
+back, so no whole gradient exists. A pipeline stage (`OffloadedPipelineStage`) gets its batch in groups, so its device
+accumulates the stage's gradient. A resident `StageModel` clips and steps the same parameter groups in the same order,
+so all have the same bits.
 
 A process streams if its resident `MemoryPlan` does not fit the free memory, on a CPU too. Tests and benchmarks force
 that with `tests/support/streaming.py`.
@@ -13,8 +15,10 @@ Large Language Models with Limited Resources" (LOMO), https://arxiv.org/abs/2306
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -27,11 +31,15 @@ from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.utils.memory import release_free_memory
 
+_Prepared = tuple[Microbatch, Tensor | None]
+"""A result of `StageModel._prepare`."""
+_KeptPass = tuple[dict[int, Tensor], Tensor]
+"""The input of each layer, and the output of the last layer, on the host."""
 
-class OffloadedStage(StreamedStage):
-    """The whole model, of which the device holds two layers at a time. The embedding and the head count as layers.
 
-    `run_microbatches` stops after the backward pass of the head, and `step_locally` does the rest of the step.
+class _OffloadedLayers(StreamedStage):
+    """A stage of which the device holds two trained layers at a time. The embedding and the head count as layers.
+
     The vector of `load_weights` is never written to. After the first step, the layers come from the optimizer.
     """
 
@@ -83,24 +91,25 @@ class OffloadedStage(StreamedStage):
             chunk.decode_into(values[parameter])
         return values
 
-    def _run_group(
-        self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
-    ) -> list[MicrobatchOutput]:
-        self._num_targets = num_targets  # The backward pass in `step_locally` needs it too.
-        prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
-        passes, outputs = [], []
+    def _run_forward(
+        self, prepared: Sequence[_Prepared], config: TrainingConfig, *, saves_inputs: bool
+    ) -> tuple[list[Pass], list[Tensor]]:
+        """Run a group forward, and backward through the head. Return its passes, and the results of `_run_head`."""
+        passes, results = [], []
         with closing(self._stream([EMBEDDING, *self._own_layers, HEAD])) as layers:
             for index in layers:
                 if index == EMBEDDING:
                     passes = [self._record_arguments(inputs, config) for inputs, _ in prepared]
                 elif index == HEAD:
-                    for state, (inputs, start_gradient) in zip(passes, prepared, strict=True):
-                        outputs.append(self._make_output(inputs, self._run_head(state, start_gradient, config)))
+                    for state, (_, start_gradient) in zip(passes, prepared, strict=True):
+                        results.append(self._run_head(state, start_gradient, config))
                 else:
-                    self._forward_layer(index, passes, config, saves_inputs=num_targets is not None)
-        if num_targets is not None:
-            self._kept += passes
-        return outputs
+                    self._forward_layer(index, passes, config, saves_inputs=saves_inputs)
+        return passes, results
+
+    def _prepare(self, microbatch: Microbatch, num_targets: int | None) -> _Prepared:
+        self._num_targets = num_targets  # `_run_layer` needs it, also in `step_locally`.
+        return super()._prepare(microbatch, num_targets)
 
     def _run_layer(self, index: int, state: Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
         with self._balancer.balancing(state.microbatch.targets, self._num_targets):
@@ -112,6 +121,43 @@ class OffloadedStage(StreamedStage):
         assert state.hidden.grad is not None
         state.gradients = {state.hidden: state.hidden.grad}
         state.hidden.grad = None
+
+    def _step_in_chunks(self, optimizer: InnerOptimizer, layer: int) -> float:
+        """Step a parameter group, whose weights and moments pass through the device in chunks. Return the norm."""
+        on_host = optimizer.list_chunks(layer)
+        with closing(self._copier.prefetch(self._load_chunk, on_host)) as chunks:
+            return optimizer.step_group(layer, self._write_back(on_host, chunks))
+
+    def _load_chunk(self, chunk: Chunk) -> Chunk:
+        weights = [self._copier.to_device(tensor) for tensor in chunk.weights]
+        moments = [self._copier.to_device(tensor) for tensor in chunk.moments]
+        return chunk._replace(weights=weights, moments=moments)
+
+    def _write_back(self, on_host: Sequence[Chunk], on_device: Iterable[Chunk]) -> Iterator[Chunk]:
+        """Yield each chunk on the device, and write it to the host once the caller has stepped it."""
+        for target, chunk in zip(on_host, on_device, strict=True):
+            yield chunk
+            for tensors in zip(target.tensors, chunk.tensors, strict=True):
+                self._copier.write(*tensors)
+
+    def accumulated_gradient(self) -> Tensor:
+        raise NotImplementedError("a stage that streams its trained layers has no whole gradient")
+
+
+class OffloadedStage(_OffloadedLayers):
+    """The whole model, which holds the gradient of one layer at a time.
+
+    `run_microbatches` stops after the backward pass of the head, and `step_locally` does the rest of the step.
+    """
+
+    def _run_group(
+        self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
+        passes, results = self._run_forward(prepared, config, saves_inputs=num_targets is not None)
+        if num_targets is not None:
+            self._kept += passes
+        return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         loaded = self._weights if self._inner_optimizer is None else None
@@ -154,24 +200,6 @@ class OffloadedStage(StreamedStage):
                     chunks.clear()
         return norms
 
-    def _step_in_chunks(self, optimizer: InnerOptimizer, layer: int) -> float:
-        """Step the embedding or the head, whose moments pass through the device in chunks. Return the norm."""
-        on_host = optimizer.list_chunks(layer)
-        with closing(self._copier.prefetch(self._load_chunk, on_host)) as chunks:
-            return optimizer.step_group(layer, self._write_back(on_host, chunks))
-
-    def _load_chunk(self, chunk: Chunk) -> Chunk:
-        weights = [self._copier.to_device(tensor) for tensor in chunk.weights]
-        moments = [self._copier.to_device(tensor) for tensor in chunk.moments]
-        return chunk._replace(weights=weights, moments=moments)
-
-    def _write_back(self, on_host: Sequence[Chunk], on_device: Iterable[Chunk]) -> Iterator[Chunk]:
-        """Yield each chunk on the device, and write it to the host once the caller has stepped it."""
-        for target, chunk in zip(on_host, on_device, strict=True):
-            yield chunk
-            for tensors in zip(target.tensors, chunk.tensors, strict=True):
-                self._copier.write(*tensors)
-
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         passes = self._kept
         self._clear_passes()  # This frees the head's gradient.
@@ -184,5 +212,71 @@ class OffloadedStage(StreamedStage):
                 num_rows += super().count_gradient_rows(config)
         return num_rows
 
-    def accumulated_gradient(self) -> Tensor:
-        raise NotImplementedError("a stage that streams its trained layers has no whole gradient")
+
+class OffloadedPipelineStage(_OffloadedLayers):
+    """A pipeline stage whose device holds the stage's gradient in fp32. Each group loads all layers in each pass.
+
+    Args:
+        max_kept: How many forward passes keep their layers' inputs on the host until their backward passes. Any further
+            forward pass is repeated, which changes no bit. `StreamedStage` has the other arguments.
+    """
+
+    def __init__(self, *args: Any, max_kept: int = 0, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.max_kept = max_kept
+        # One entry for each group that awaits its backward pass. The entry is empty if the group was not kept.
+        self._in_flight: deque[list[_KeptPass]] = deque()
+        self._host_gradients: dict[ParameterSpec, Tensor] = {}
+
+    def _clear_passes(self) -> None:
+        self._in_flight.clear()
+        self._host_gradients.clear()
+        super()._clear_passes()
+
+    def _run_group(
+        self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
+        _, start_gradient = prepared[0]
+        if start_gradient is not None:
+            kept = self._in_flight.popleft() if self._in_flight else []
+            if kept:
+                passes, results = self._restore(kept, prepared, config)
+            else:
+                passes, results = self._run_forward(prepared, config, saves_inputs=True)
+            self._backward_layers(passes, config)
+        elif num_targets is not None:
+            has_room = sum(map(len, self._in_flight)) + len(group) <= self.max_kept
+            passes, results = self._run_forward(prepared, config, saves_inputs=has_room)
+            self._in_flight.append([(state.inputs, state.hidden.detach().cpu()) for state in passes if has_room])
+        else:
+            passes, results = self._run_forward(prepared, config, saves_inputs=False)
+        return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
+
+    def _restore(
+        self, kept: Sequence[_KeptPass], prepared: Sequence[_Prepared], config: TrainingConfig
+    ) -> tuple[list[Pass], list[Tensor]]:
+        """Return the result of `_run_forward` for a kept group, without running its layers."""
+        passes, results = [], []
+        with closing(self._stream([EMBEDDING])) as layers:
+            for _ in layers:
+                passes = [self._record_arguments(inputs, config) for inputs, _ in prepared]
+        for state, (layer_inputs, output), (_, start_gradient) in zip(passes, kept, prepared, strict=True):
+            state.inputs = layer_inputs
+            state.hidden = output.to(self.device).requires_grad_()
+            results.append(self._run_head(state, start_gradient, config))
+        return passes, results
+
+    def offload_gradient(self) -> None:
+        for spec, parameter in self._trained.items():
+            if parameter.grad is not None:
+                self._host_gradients[spec] = parameter.grad.cpu()
+                parameter.grad = None
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        for spec in list(self._host_gradients):
+            self._trained[spec].grad = self._host_gradients.pop(spec).to(self.device)
+        optimizer = self._start_local_step(lr, config)
+        with self._arithmetic():
+            norms = [self._step_in_chunks(optimizer, layer) for layer in (HEAD, *self._own_layers[::-1], EMBEDDING)]
+        return join_norms(norms)

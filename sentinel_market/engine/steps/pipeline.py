@@ -4,6 +4,8 @@ The schedule is 1F1B (one forward, one backward; Narayanan et al., "PipeDream", 
 the links: a stage runs a backward pass whenever its gradient has arrived, and otherwise a forward pass. Since a forward
 pass never waits for a backward pass, stages with any sizes of groups cannot deadlock. Gradients are added in the order
 of the microbatches, so the schedule changes no bit, and a replay needs no schedule.
+
+Only `max_in_flight` forward passes hold their inputs until their backward passes. The others decode them again.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ class PipelineLink(ABC):
 
     @abstractmethod
     def receive(self, direction: Direction, index: int) -> Tensor | None:
-        """Return a microbatch's activation (forward) or gradient from `decode_input`, or None until it arrives."""
+        """Return a microbatch's activation (forward) or gradient from `decode_input`, or None until it arrives.
+
+        The link keeps only the codes. An activation may be asked for again.
+        """
 
     @abstractmethod
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
@@ -57,28 +62,33 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
     # These are the groups whose forward or backward pass is still to come. The last stage runs both at once.
     forward = deque(group_microbatches(model, batch))
     backward: deque[range] = deque()
+    max_held = max_in_flight(model.stage, model.num_stages, model.parallel_microbatches)
     failure: NonFiniteError | None = None
 
     def has_arrived(direction: Direction, group: range) -> bool:
         """Put a group's received tensors into `microbatches`, and return whether all of them have arrived."""
         if direction == "forward" and model.is_first:
             return True
+        field = "activation" if direction == "forward" else "output_gradient"
         for index in group:
-            tensor = link.receive(direction, index)
-            if tensor is None:
-                return False
-            field = "activation" if direction == "forward" else "output_gradient"
-            microbatches[index] = replace(microbatches[index], **{field: tensor})
+            if getattr(microbatches[index], field) is None:
+                tensor = link.receive(direction, index)
+                if tensor is None:
+                    return False
+                microbatches[index] = replace(microbatches[index], **{field: tensor})
         return True
 
     def run(direction: Direction, group: range) -> None:
         outputs = model.compute_outputs([microbatches[index] for index in group], config, batch.num_targets)
         for index, output in zip(group, outputs, strict=True):
             link.send(direction, index, output if direction == "forward" else replace(output, activation=None))
+        if direction == "backward" or (len(backward) + 1) * model.parallel_microbatches > max_held:
+            microbatches[group.start : group.stop] = batch.microbatches[group.start : group.stop]
 
     # After a failure, only the forward passes go on.
     while forward or (backward and failure is None):
-        if backward and failure is None and has_arrived("backward", backward[0]):
+        can_run_backward = backward and failure is None and has_arrived("backward", backward[0])
+        if can_run_backward and has_arrived("forward", backward[0]):
             try:
                 run("backward", backward.popleft())
             except NonFiniteError as error:
@@ -99,6 +109,11 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
             link.wait()
     if failure is not None:
         raise failure
+
+
+def max_in_flight(stage: int, num_stages: int, group_size: int) -> int:
+    """Return the microbatches between their two passes for which a stage plans memory. They are those of 1F1B."""
+    return (num_stages - stage) * group_size
 
 
 def group_microbatches(model: Stage, batch: Batch) -> list[range]:

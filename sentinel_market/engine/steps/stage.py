@@ -113,6 +113,13 @@ class Stage(StageLayout, ABC):
 
         return make_vector(subtract_chunk, self.size)
 
+    def offload_gradient(self) -> None:
+        """Make room on the device for another stage, between a step's last backward pass and `step_locally`.
+
+        Only a pipeline stage that streams its trained layers moves its gradient to the host. A proxy leaves this to
+        its child process.
+        """
+
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:
         """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this.
@@ -130,7 +137,7 @@ class Stage(StageLayout, ABC):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         """Take a step of the `InnerOptimizer`, which `load_weights` resets, and return the gradient's norm.
 
-        A stage that streams its trained layers must be the whole model, and runs most of its backward pass only now.
+        A whole model that streams its trained layers runs most of its backward pass only now.
 
         Raises:
             NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.
@@ -140,8 +147,8 @@ class Stage(StageLayout, ABC):
     def count_gradient_rows(self, config: TrainingConfig) -> int:
         """Return the sum of `count_distinct_rows` over the accumulated gradients of the dense matrices.
 
-        This frees the gradient. A stage that streams trained layers runs most of its backward pass only now, and holds
-        the gradient of one layer at a time.
+        This frees the gradient. A whole model that streams trained layers runs most of its backward pass only now, and
+        holds the gradient of one layer at a time.
         """
 
     @abstractmethod

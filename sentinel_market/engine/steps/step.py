@@ -56,6 +56,7 @@ def run_all_stages(
     for model in reversed(stages[:-1]):
         gradients = [output.input_gradient for output in outputs if output.input_gradient is not None]
         on_boundary("backward", model.stage + 1, gradients)
+        stages[model.stage + 1].offload_gradient()
         outputs = run_loaded(model, with_output_gradients(stage_batches.pop(), outputs), config)
     return last_outputs
 

@@ -66,7 +66,8 @@ class JobWorkload:
         """The verifier's computation."""
         spec, verifier = self.spec, self.verifier
         plans = memory_plans(spec, verifier, "verifier")
-        return fit_workload(spec, verifier, find_streaming(spec, verifier, plans, all_stages=True))
+        workload = fit_workload(spec, verifier, find_streaming(spec, verifier, plans, all_stages=True))
+        return replace(workload, all_stages=True)
 
     # The worker's part of a round.
 

@@ -38,6 +38,16 @@ _LOAD_TOLERANCE: Final = 2
 _HOME_LINK: Final = {"uplink": 20_000_000, "max_downlink": None, "round_trip_ms": 100}
 
 
+class LargeStageError(ConfigError):
+    """Too few machines can take the job, and the commonest reason is that they cannot hold one of its stages."""
+
+
+class _LargeStage(Obstacle):
+    """An obstacle that more stages could remove."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Ranking:
     """The machines of one role in a compute class, the best first.
@@ -68,7 +78,8 @@ class Ranking:
         if not self.obstacles:
             raise ConfigError(f"{problem}; try again later, or use fewer --stages")
         [(obstacle, count)] = Counter(self.obstacles).most_common(1)
-        raise ConfigError(f"{problem} ({obstacle.reason}: {count}); {obstacle.way_out}")
+        error = LargeStageError if isinstance(obstacle, _LargeStage) else ConfigError
+        raise error(f"{problem} ({obstacle.reason}: {count}); {obstacle.way_out}")
 
 
 def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: Workload) -> Ranking:
@@ -246,9 +257,12 @@ def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: 
     way_out = f"use {smaller}, or ask a {listing.role}'s owner for a higher --max-disk-gb"
     disk_bytes += base_bytes
     if disk_bytes > listing.machine.disk_bytes:
-        return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
+        kind = _LargeStage if listing.role == "worker" else Obstacle
+        return kind(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
     smallest = choose_memory_plan(memory_plans(spec, listing.machine, listing.role))
     shortage = find_memory_shortage(spec, smallest, listing.machine)
     if shortage and listing.role == "worker":
-        return Obstacle(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")
+        return _LargeStage(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")
+    if shortage and smallest.device_bytes > listing.machine.gpu_bytes:  # A verifier's card holds one stage at a time.
+        return _LargeStage(*shortage)
     return shortage

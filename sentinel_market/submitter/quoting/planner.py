@@ -13,6 +13,7 @@ from itertools import chain, product
 from typing import Final
 
 from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
+from sentinel_market.engine.models.architecture import has_independent_layers
 from sentinel_market.engine.stages.checks import require_portable
 from sentinel_market.estimates.step_time import Workload
 from sentinel_market.node.judges import require_judges
@@ -21,7 +22,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.submitter.quoting import listings, pricing, rounds
 from sentinel_market.submitter.quoting.job_time import JobWorkload
-from sentinel_market.submitter.quoting.listings import Ranking
+from sentinel_market.submitter.quoting.listings import LargeStageError, Ranking
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.verifiers import is_avoided, list_eligible_verifiers
 from sentinel_market.train.options import given_or
@@ -34,6 +35,8 @@ _ACCEPTABLE_SECONDS: Final = 3600
 """Any class that finishes a job within this time is fast enough."""
 _ACCEPTABLE_SLOWDOWN: Final = 3
 """A longer job may be this many times slower in the chosen class than in the fastest."""
+_MAX_DEFAULT_STAGES: Final = 16
+"""A longer pipeline needs `--stages`, because each size that does not fit costs the quote a whole search."""
 _MIXED_SLOWDOWN: Final = 1.1
 """A mixed job is preferred at any price, up to this slowdown.
 
@@ -53,13 +56,43 @@ def plan_job(request: JobRequest) -> JobPlan:
     options = request.options
     market = request.market
     if options.replicas == 1 or options.allowed_workers or len(market.list_online("worker")) >= options.replicas:
-        return _choose_plan(request)
+        return _choose_stages(request)
     with suppress(ConfigError):
-        return _choose_plan(request)
+        return _choose_stages(request)
     stand_ins = [listings.as_worker(item) for item in list_eligible_verifiers(request)] * given_or(options.stages, 1)
     online = (*market.list_online("verifier"), *stand_ins)
     staffed_market = replace(market, online=online)
     return _choose_plan(replace(request, market=staffed_market))
+
+
+def _choose_stages(request: JobRequest) -> JobPlan:
+    """Return the plan with the fewest stages that fit the machines, unless the options give their number.
+
+    If no pipeline fits either, this raises the error of a single stage.
+    """
+    try:
+        return _choose_plan(request)
+    except LargeStageError:
+        for stages in _list_default_stages(request):
+            try:
+                return _choose_plan(replace(request, options=replace(request.options, stages=stages)))
+            except LargeStageError:
+                continue
+            except ConfigError as error:
+                raise ConfigError(f"the machines need at least {stages} stages for this model, and {error}") from None
+        raise
+
+
+def _list_default_stages(request: JobRequest) -> range:
+    """Return the sizes of the pipelines that a job may get unasked.
+
+    Adapters stream their frozen layers instead, and a pipeline would freeze a tied embedding.
+    """
+    options, model, market = request.options, request.model, request.market
+    if options.stages is not None or not model.table_size or not has_independent_layers(model):
+        return range(0)
+    num_workers = min(len(market.list_online("worker")), market.bounds.max_slots // options.replicas)
+    return range(2, min(model.num_layers, market.bounds.max_stages, num_workers, _MAX_DEFAULT_STAGES) + 1)
 
 
 def _choose_plan(request: JobRequest) -> JobPlan:

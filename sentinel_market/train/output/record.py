@@ -296,6 +296,7 @@ def read_record(folder: Path) -> RunRecord:
     content = _read_json(path)
     with suppress(KeyError, TypeError, AttributeError):  # The validation reports a record of another shape.
         _drop_old_fields(content, folder)
+        _mark_old_cut(content["spec"])
     record = _validate(path, content, RunRecord)
     record.spec.checked()
     if not 0 <= record.steps <= record.spec.training.steps:
@@ -355,6 +356,13 @@ def _drop_old_fields(content: Any, folder: Path) -> None:
     for section, names in sections:
         for name in names:
             section.pop(name, None)
+
+
+def _mark_old_cut(spec: Any) -> None:
+    """Keep the cut of a fully trained pipeline of release 0.28 or 0.29. Only those pipelines had no local steps."""
+    is_old_pipeline = spec["parallelism"]["stages"] > 1 and not spec["training"].get("local_steps")
+    if is_old_pipeline and spec["model"]["method"] == "full":
+        spec["model"]["even_cut"] = True
 
 
 def _read_json(path: Path) -> Any:

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from sentinel_market.engine.config.spec import MAX_BATCH_SIZE, ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.estimates.hardware import Hardware
-from sentinel_market.estimates.memory import MemoryPlan, needs_activation_checkpointing
+from sentinel_market.estimates.memory import MemoryPlan, deepest_stage, needs_activation_checkpointing
 from sentinel_market.estimates.step_time import Workload
 from sentinel_market.train.options import TrainOptions, given_or
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, choose_optimizer
@@ -60,7 +60,7 @@ def draft_specs(
         size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
         # On a CPU, a smaller microbatch is faster than activation checkpointing. So skip a spec that needs
         # checkpointing, unless it is the last one (`size` is 0).
-        if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
+        if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, deepest_stage(spec)):
             yield spec
     may_shrink = options.batch_size is None and workload.max_batch_size == MAX_BATCH_SIZE
     if may_shrink and spec.training.has_local_steps and not spec.model.is_lora:

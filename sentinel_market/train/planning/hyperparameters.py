@@ -100,7 +100,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     if workload.parallelism.replicas > 1:
         usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
         batch_size = min(batch_size, _MAX_REPLICA_GROWTH * usual_size)
-    return max(min(batch_size, workload.max_batch_size), min(size_that_fills, largest_size))
+    return min(max(batch_size, min(size_that_fills, largest_size)), workload.max_batch_size)
 
 
 def _divide_batch(batch_size: int, workload: Workload) -> int:

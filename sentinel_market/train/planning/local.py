@@ -135,7 +135,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None, *, m
         folder=Path(spec.name),
         devices=devices,
         memory=memory,
-        seconds=math.ceil(_estimate_seconds(workload, spec)),
+        seconds=math.ceil(_estimate_seconds(replace(workload, all_stages=True), spec)),
     )
 
 

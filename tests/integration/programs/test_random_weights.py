@@ -11,6 +11,7 @@ from torch.nn import functional
 from transformers import AutoModelForCausalLM
 
 from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED, position_ids, token_ids
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import ValidationLossMessage
@@ -19,6 +20,8 @@ from testbed.honest import build_stages
 from testbed.market import Market, make_spec
 from testbed.models import ALL_CONFIGS, CONFIGS, chats, load_test_model
 from tests.integration.programs.checks import assert_complete, dropped_accounts
+from tests.support.streaming import stream_as_worker
+from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
 
@@ -47,6 +50,36 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
         signed.message.steps: signed.message.loss / 1e6 for signed in market.messages(job_id, ValidationLossMessage)
     }
     assert nats[16] < nats[0] - 1
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_streamed_stages_pass_the_replay_of_resident_ones(
+    market: Market, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream_as_worker(monkeypatch)
+    folder = tmp_path / "untrained"
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(CONFIGS["llama-3.2"] | {"tie_word_embeddings": False}))
+    # With so many microbatches, a stage can get too far ahead to hold their inputs.
+    settings: dict[str, Any] = {"batch_size": 16, "microbatch_size": 1, "activation_bits": 4, "audit": "all"}
+    spec = make_spec(load_test_model(folder, method="full"), steps=4, stages=3, **settings)
+    verifier = market.start_verifier().party
+    groups = set()
+
+    class Trainer(StageTrainer):
+        def step_locally(self, lr: float, config: TrainingConfig) -> float:
+            groups.add(self.process.memory_plan.group)
+            return super().step_locally(lr, config)
+
+    for slot in range(3):
+        market.start_worker(slot=slot, trainer=Trainer)
+
+    records = market.wait_for_end(market.post(spec, verifier))
+
+    assert groups == {2}
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
 
 
 @pytest.mark.live

@@ -7,13 +7,14 @@ import json
 import pytest
 import torch
 
-from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.engine.config.spec import Method, ModelSection
 from sentinel_market.engine.models.architecture import _build_meta_model, get_layers, get_meta_model, with_architecture
 from sentinel_market.engine.models.layout import flat_size
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.estimates import memory
 from sentinel_market.node.memory import list_memory_plans
 from sentinel_market.protocol.job import JobSpec
+from testbed.job_requests import CONFIGS as LARGE_CONFIGS
 from testbed.models import ALL_CONFIGS, CONFIGS, make_job_spec
 
 pytestmark = pytest.mark.slow
@@ -60,6 +61,17 @@ def test_a_small_model_trains_in_8_gb_and_short_sequences_are_computed_once(seq_
 def test_the_job_file_tells_the_size_of_a_stage_without_torch() -> None:
     model = make_large_spec("135M", method="full", stages=2).model
     assert model.trained_in_stage(2) == pytest.approx(flat_size(model, 1, 2), rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("method", "is_tied", "expected"),
+    [("full", False, (3, 5, 5, 5, 5, 4, 4, 1)), ("full", True, (4,) * 8), ("lora", False, (4,) * 8)],
+)
+def test_the_cut_counts_the_tables_that_are_trained(method: Method, is_tied: bool, expected: tuple[int, ...]) -> None:
+    config = LARGE_CONFIGS["8B"] | {"tie_word_embeddings": is_tied}
+    model = with_architecture(ModelSection(name="8B", method=method, seq_len=16), config)
+    assert model.layers_per_stage(8) == expected
+    assert model.trained_in_stage(8) == pytest.approx(max(flat_size(model, stage, 8) for stage in range(8)), rel=1e-3)
 
 
 def test_the_activations_of_a_long_sequence_are_not_underestimated() -> None:

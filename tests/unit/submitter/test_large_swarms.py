@@ -147,7 +147,7 @@ def test_a_network_with_short_periods_refuses_a_pool_of_4b(periods: dict[str, An
 
 def test_workers_without_the_disk_are_left_out() -> None:
     machine = SMALLEST_MACHINES["1.1B"].model_copy(update={"disk_bytes": 10**9})
-    request = make_large_request("1.1B", machine, compute_class="native", local_steps=200, batch_size=16)
+    request = make_large_request("1.1B", machine, compute_class="native", local_steps=200, batch_size=16, stages=1)
     with pytest.raises(ConfigError, match=r"GB of disk.*smaller model.* a worker's owner"):
         plan_job(request)
 

@@ -9,17 +9,19 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.estimates.memory import RESIDENT
+from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.estimates.memory import step_boundary_bytes
 from sentinel_market.node.memory import find_judge_shortage, find_shortage, list_memory_plans
 from sentinel_market.protocol.costs import storage
 from sentinel_market.protocol.job import JobSpec, PortableSection
+from sentinel_market.submitter.quoting.listings import LargeStageError
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.planning.hyperparameters import choose_local_steps
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.evidence_folder import max_tensors_bytes
-from testbed.job_requests import make_pretraining_request
+from testbed.job_requests import CONFIGS, make_pretraining_request
 from tests.unit.submitter.support import PORTABLE
 
 STAGES, REPLICAS = 4, 2
@@ -93,16 +95,55 @@ def test_a_worker_holds_one_stage_and_a_verifier_or_a_judge_all(plan: JobPlan) -
     with_adamw = with_training(spec, optimizer="adamw")  # It has 3 more bytes of moments for a hidden weight.
     moments_bytes = 3 * spec.model.num_layers * spec.model.layer_trained
 
-    assert device_bytes(with_adamw, is_verifier=False) - worker_bytes == pytest.approx(moments_bytes / STAGES, rel=0.02)
+    # The largest stage has the head and one layer.
+    layer_bytes = moments_bytes / spec.model.num_layers
+    assert device_bytes(with_adamw, is_verifier=False) - worker_bytes == pytest.approx(layer_bytes, rel=0.02)
     assert device_bytes(with_adamw, is_verifier=True) - verifier_bytes == pytest.approx(moments_bytes, rel=0.02)
-    small = plan.workload.worker.model_copy(update={"gpu_bytes": worker_bytes})
+    small = plan.workload.worker.model_copy(update={"gpu_bytes": worker_bytes, "host_bytes": 4 * 10**9})
     assert find_shortage(spec, small, "worker") is None
-    assert "GPU memory" in str(find_judge_shortage(spec, small))
+    assert "memory" in str(find_judge_shortage(spec, small))
 
 
-def test_only_a_whole_model_streams_its_trained_layers(plan: JobPlan) -> None:
-    for spec, streams in ((plan.spec, False), (in_one_stage(plan.spec), True)):
-        assert (list_memory_plans(spec, on_gpu=True, is_verifier=False)[-1].group != RESIDENT) == streams
+def test_a_verifier_that_streams_holds_the_gradients_of_all_stages_in_its_ram(plan: JobPlan) -> None:
+    worker, verifier = (list_memory_plans(plan.spec, on_gpu=True, is_verifier=flag)[-1] for flag in (False, True))
+    assert verifier.group == worker.group == 1  # A microbatch has the 4,096 tokens of a group.
+    assert verifier.device_bytes == worker.device_bytes
+    assert (
+        verifier.host_bytes
+        > (4 + 3) * plan.spec.model.trained_in_stage(stages=1) + step_boundary_bytes(plan.spec) * STAGES
+    )
+
+
+def on_small_pcs(**options: Any) -> JobRequest:
+    """Return a request whose workers have too little memory for the whole model."""
+    request = make_request(batch_size=32, microbatch_size=1, compute_class="native", **options)
+    small = {"gpu_bytes": 4 * 10**9, "host_bytes": 6 * 10**9}
+    workers = [
+        item.model_copy(update={"machine": item.machine.model_copy(update=small)})
+        for item in request.market.list_online("worker")
+    ]
+    online = (*request.market.list_online("verifier"), *workers)
+    model = with_architecture(request.model, CONFIGS["1.1B"])
+    return replace(request, model=model, market=replace(request.market, online=online))
+
+
+@pytest.mark.slow
+def test_the_quote_takes_the_fewest_stages_that_fit_the_workers() -> None:
+    assert plan_job(make_request(stages=None)).spec.parallelism.stages == 1
+    planned = plan_job(on_small_pcs(stages=None))
+    stages = planned.spec.parallelism.stages
+    assert stages > 2
+    assert planned.workload.stepping.streaming is not None
+    with pytest.raises(LargeStageError, match="memory"):
+        plan_job(on_small_pcs(stages=stages - 1))
+
+
+@pytest.mark.slow
+def test_the_quote_freezes_no_tied_embedding_unasked() -> None:
+    request = on_small_pcs(stages=None)
+    tied = with_architecture(replace(request.model, digest="0" * 64), CONFIGS["1.1B"] | {"tie_word_embeddings": True})
+    with pytest.raises(LargeStageError, match="--stages"):
+        plan_job(replace(request, model=tied))
 
 
 def test_a_judge_replays_and_downloads_as_much_as_for_the_model_in_one_stage(plan: JobPlan) -> None:

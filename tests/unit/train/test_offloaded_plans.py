@@ -6,7 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from lab.bench.offloading import CARD_BYTES, make_spec, quoted_seconds, trace_step, trace_whole_step
+from lab.bench.offloading import (
+    CARD_BYTES,
+    make_pipeline_spec,
+    make_spec,
+    quoted_seconds,
+    trace_stage_peak,
+    trace_step,
+    trace_whole_step,
+)
 from sentinel_market.estimates import memory
 from sentinel_market.node.memory import memory_plans
 from sentinel_market.submitter.quoting.job_time import JobWorkload
@@ -31,6 +39,22 @@ def test_a_card_that_cannot_hold_a_model_streams_it(name: str, kind: str) -> Non
         assert streamed.group == spec.training.num_microbatches
     assert as_worker[-1].host_bytes <= RAM_BYTES[name]
     assert as_verifier[-1].host_bytes <= 4 / 3 * RAM_BYTES[name]
+
+
+@pytest.mark.parametrize(("kind", "card_bytes"), [("bf16", 12 * 10**9), ("portable", 12 << 30)])
+def test_8b_in_eight_stages_is_planned_for_a_small_pc(kind: str, card_bytes: int) -> None:
+    streamed = memory_plans(make_pipeline_spec("8B", kind, 8), CARD, "worker")[-1]
+    assert streamed.fits(host_bytes=13 * 10**9, device_bytes=card_bytes)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", ["bf16", "portable"])
+@pytest.mark.parametrize("stage", [0, 1, 7])
+def test_a_stage_of_8b_stays_within_its_plan(stage: int, kind: str) -> None:
+    spec = make_pipeline_spec("8B", kind, 8)
+    planned = memory.GPU_RUNTIME_BYTES + memory.offloaded_device_bytes(spec, stage, "cuda")
+    assert planned / 2 < trace_stage_peak(spec, stage) <= planned
 
 
 def test_other_full_training_does_not_stream() -> None:

@@ -14,6 +14,7 @@ import pytest
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.stages.model import StageModel
+from sentinel_market.engine.stages.offloading import OffloadedPipelineStage
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, UpdateMessage
@@ -90,14 +91,16 @@ def assert_released(job: ScriptedJob, steps: int) -> None:
 
 
 @pytest.mark.parametrize("is_portable", [False, True], ids=["native", "portable"])
-@pytest.mark.parametrize("method", ["lora", "qlora", "full"])
+@pytest.mark.parametrize("method", ["lora", "qlora", "full", "streamed"])
 def test_its_steps_pass_the_replay_of_the_whole_replica(
     lora: ModelSection, full: ModelSection, tmp_path: Path, method: str, is_portable: bool
 ) -> None:
-    model = {"lora": lora, "full": full}.get(method)
+    model = {"lora": lora, "full": full, "streamed": full}.get(method)
     model = model or load_test_model(write_wide_model(tmp_path / "model"), quantization="nf4")
     job = start(model, tmp_path, activation_bits=4, compute_class=portable_class() if is_portable else None)
     holder = hold(job)
+    if method == "streamed":
+        holder.stage._model = OffloadedPipelineStage(model, 0, 2, group_size=1, portable=is_portable, max_kept=1)
     holder.train(LastStage(job).move, make_member(holder))
 
     assert_released(job, STEPS)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import warnings
 import weakref
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,14 +19,14 @@ from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.conformance.vectors import normals
-from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.models.architecture import has_independent_layers, with_architecture
 from sentinel_market.engine.models.layout import EMBEDDING, HEAD, embedding_and_head_names
 from sentinel_market.engine.optim import inner_optimizer
 from sentinel_market.engine.stages import copier
-from sentinel_market.engine.stages.checks import require_full_training
+from sentinel_market.engine.stages.checks import require_full_training, require_trainable
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.stages.offloading import OffloadedStage
-from sentinel_market.engine.steps.round import StepCallback, compute_update
+from sentinel_market.engine.stages.offloading import OffloadedPipelineStage, OffloadedStage
+from sentinel_market.engine.steps.round import StepCallback, compute_pipeline_updates, compute_update
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import evaluate, run_passes
@@ -34,7 +36,7 @@ from sentinel_market.node import rank
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.verification.claims import digest_update
-from testbed.models import ALL_CONFIGS, chats, make_job_spec
+from testbed.models import ALL_CONFIGS, chats, load_test_model, make_job_spec
 from testbed.pipeline import padding_mask
 from testbed.simulated_cuda import on_gpu, trace_kernels
 from tests.support.streaming import stream_as_verifier
@@ -272,3 +274,123 @@ def test_a_child_process_streams(monkeypatch: pytest.MonkeyPatch) -> None:
         assert train(stage, weights) == train(resident, weights)
         num_rows = measure_gradient_rows([resident], [weights], chats().train, config=CONFIG)
         assert measure_gradient_rows([stage], [weights], chats().train, config=CONFIG) == num_rows > 0
+
+
+def train_pipeline(stages: Sequence[Stage], config: TrainingConfig = CONFIG, **options: Any) -> list[tuple[str, float]]:
+    """Return the result of `train` for each stage."""
+    data, count = chats().train, 2 * config.batch_size
+    batch = LocalSteps(data.tokens[:count], data.targets[:count], position=0, num_steps=2)
+    weights = [make_weights(stage) for stage in stages]
+    updates = compute_pipeline_updates(stages, weights, batch, config=config, **options)
+    return [(digest_update(update), update.grad_norm) for update in updates]
+
+
+def resident_pipeline(model: ModelSection, **options: Any) -> list[StageModel]:
+    return [StageModel(model, stage, 3, **options) for stage in range(3)]
+
+
+def streamed_pipeline(model: ModelSection, max_kept: int = 2, **options: Any) -> list[OffloadedPipelineStage]:
+    """By default, a stage keeps the first of the two groups of a step, and repeats the other."""
+    return [OffloadedPipelineStage(model, stage, 3, group_size=2, max_kept=max_kept, **options) for stage in range(3)]
+
+
+def assert_same_pipeline_bits(model: ModelSection, kind: str, optimizer: str, device: str = "cpu") -> None:
+    config = replace(CONFIG, optimizer=optimizer, precision="bf16" if kind == "bf16" else "fp32", activation_bits=4)
+    options: dict[str, Any] = {"precision": config.precision, "portable": kind == "portable", "device": device}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(inner_optimizer, "TABLE_CHUNK", SMALL_CHUNK)
+        expected = train_pipeline(resident_pipeline(model, **options), config)
+        assert train_pipeline(streamed_pipeline(model, **options), config) == expected
+
+
+_QUICK_PIPELINES: Final = [
+    ("llama-3.2", "bf16", "muon"),
+    ("llama-3.2", "portable", "adamw"),
+    ("gpt-2", "fp32", "adamw"),
+    ("qwen3-moe", "fp32", "muon"),
+]
+_OTHER_PIPELINES: Final = [(family, kind, "muon") for family in FAMILIES for kind in ("bf16", "portable")]
+
+
+@pytest.mark.parametrize(
+    ("family", "kind", "optimizer"),
+    [*_QUICK_PIPELINES, *(soak(*case) for case in _OTHER_PIPELINES if case not in _QUICK_PIPELINES)],
+)
+def test_streamed_pipeline_stages_equal_resident_ones(family: str, kind: str, optimizer: str) -> None:
+    model = make_model(family, tied=False)
+    if not has_independent_layers(model):
+        with pytest.raises(ConfigError):
+            require_trainable(model, 3)
+        return
+    assert_same_pipeline_bits(model, kind, optimizer)
+
+
+def test_a_streamed_pipeline_keeps_a_tied_table_frozen(folders: dict[str, Path]) -> None:
+    model = load_test_model(folders["llama-3.2"], method="full")
+    assert model.has_tied_embeddings
+    assert_same_pipeline_bits(model, "bf16", "adamw")
+
+
+@pytest.mark.parametrize("kind", ["bf16", soak("portable")])
+@on_gpu()
+def test_a_gpu_streams_pipeline_stages_with_the_same_bits(kind: str) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(copier, "PINNED_BUFFER_BYTES", 4096)
+        assert_same_pipeline_bits(make_model(tied=False), kind, "muon", device="cuda")
+
+
+@pytest.mark.parametrize(("max_kept", "num_repeated"), [(0, 3), (2, 1), (3, 0)])
+def test_a_stage_repeats_the_forward_passes_that_it_cannot_keep(max_kept: int, num_repeated: int) -> None:
+    stages = streamed_pipeline(make_model(tied=False), max_kept)
+    layer = stages[0]._layer_forwards[0] = Mock(wraps=stages[0]._layer_forwards[0])
+    train_pipeline(stages, after_local_step=lambda _: True)
+    assert layer.call_count == 2 * CONFIG.batch_size + num_repeated
+
+
+def test_stages_in_one_process_take_turns_with_their_gradients() -> None:
+    stages = streamed_pipeline(make_model(tied=False))
+    found = []
+
+    def note_gradients(*_: object) -> None:
+        found.append([stage.stage for stage in stages if any(p.grad is not None for p in stage.trained_parameters)])
+
+    train_pipeline(stages, on_boundary=note_gradients)
+    assert found == 2 * [[], [], [2], [1]]
+
+
+def test_a_child_frees_its_device_of_the_gradient_of_an_unfinished_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, _, last = stages = streamed_pipeline(make_model(tied=False))
+    monkeypatch.setattr(rank, "_stages", dict(enumerate(stages)))
+    with pytest.raises(InterruptedError):
+        train_pipeline(stages, on_boundary=Mock(side_effect=[None, None, InterruptedError]))
+    assert all(parameter.grad is not None for parameter in last.trained_parameters)
+
+    rank.run_microbatches(first.stage, rows().microbatches, CONFIG, None)
+    assert all(parameter.grad is None for parameter in last.trained_parameters)
+
+
+def test_a_gradient_that_overflows_leaves_the_same_weights_in_a_pipeline() -> None:
+    found = []
+    for stages in (resident_pipeline(make_model(tied=False)), streamed_pipeline(make_model(tied=False))):
+        middle = stages[1]
+        middle.trained_parameters[0].register_hook(lambda gradient: gradient * torch.inf)
+        with pytest.raises(NonFiniteError):
+            train_pipeline(stages)
+        found.append(middle.read_weights())
+    assert torch.equal(*found)
+
+
+def test_a_child_process_streams_all_stages_of_a_pipeline(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream_as_verifier(monkeypatch)
+    model = make_model(tied=False)
+    resident = resident_pipeline(model)
+    weights = [make_weights(stage) for stage in resident]
+    spec = make_job_spec(model, stages=3, local_steps=2, optimizer="muon")
+    with JobProcess(spec, range(3), Devices()) as process:
+        assert process.memory_plan.group
+        assert train_pipeline(process.stages) == train_pipeline(resident)
+        num_rows = measure_gradient_rows(resident, weights, chats().train, config=CONFIG)
+        assert measure_gradient_rows(process.stages, weights, chats().train, config=CONFIG) == num_rows > 0
+        assert evaluate(process.stages, weights, rows(), config=CONFIG) == evaluate(
+            resident, weights, rows(), config=CONFIG
+        )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -122,6 +123,31 @@ def test_a_backward_pass_goes_before_a_forward_pass(lora: ModelSection) -> None:
     link = first_stage_link(job, 1.0)
     run_stages(job, [link])[0].result()
     assert link.passes == "ffbfbfbb"
+
+
+def test_a_stage_that_runs_far_ahead_holds_few_decoded_tensors(lora: ModelSection) -> None:
+    job = Replica(lora, 3, steps=0, batch_size=6, microbatch_size=1)
+    link = MemoryLink(job, 1, {}, threading.Lock())
+    shapes = [boundary_shape(job.stages[0], microbatch) for microbatch in job.batch().microbatches]
+    link.mailbox |= {(1, "forward", index): torch.ones(shape) for index, shape in enumerate(shapes)}
+    decoded, num_held = weakref.WeakValueDictionary(), []
+    receive = link.receive
+
+    def receive_and_watch(direction: Direction, index: int) -> Tensor | None:
+        tensor = receive(direction, index)
+        if tensor is not None:
+            decoded[direction, index] = tensor = tensor.clone()  # In fp32, decoding returns the mailbox's tensor.
+            num_held.append(len(decoded))
+        return tensor
+
+    def answer(direction: Direction, index: int) -> None:
+        if (direction, index) == ("forward", 5):
+            link.mailbox |= {(1, "backward", index): torch.ones(shape) for index, shape in enumerate(shapes)}
+
+    link.receive, link.on_send = receive_and_watch, answer
+    run_stages(job, [link])[0].result()
+    assert link.passes == 6 * "f" + 6 * "b"
+    assert max(num_held) == 3  # Two are in flight, and one computes.
 
 
 def test_a_false_gradient_does_not_stop_the_activations(lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> None:
