@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 from lab.harness.tables import print_table
 from sentinel_market.network.chain import rpc
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Work
@@ -25,7 +26,7 @@ _STAGES: Final = 4
 _ROUNDS: Final = 3
 
 
-def count_poll(net: TestNetwork, spec: JobSpec, previous: JobSnapshot, worker: LeaseId | None) -> int:
+def count_poll(chain: ChainClient, spec: JobSpec, previous: JobSnapshot, worker: LeaseId | None) -> int:
     """Return the bytes of the responses to one poll."""
     sizes = []
     post = rpc._Endpoint.post
@@ -36,30 +37,32 @@ def count_poll(net: TestNetwork, spec: JobSpec, previous: JobSnapshot, worker: L
         return status, response
 
     with patch.object(rpc._Endpoint, "post", post_and_count):
-        poll_job(net.reader, previous.job.id, spec, previous=previous, worker=worker)
+        poll_job(chain, previous.job.id, spec, previous=previous, worker=worker)
     return sum(sizes)
 
 
 def measure(net: TestNetwork, num_workers: int) -> list[int]:
     """Return the workers, and the bytes of a poll after a record: for a worker, and for the control."""
-    shape = {"stages": _STAGES, "replicas": num_workers // _STAGES}
+    shape: dict[str, Any] = {"stages": _STAGES, "replicas": num_workers // _STAGES}
     steps = 10 * num_workers
     spec = make_spec(steps=steps, **shape)
     verifier = net.party()
     job_id = post_job(net, net.party(), verifier, steps=steps, **shape)
     roster = []
     for slot in range(num_workers):
-        worker = net.party(stake=3 * UNIT)
-        roster.append(worker.chain.market.claim_slot(job_id, slot, worker.account))
+        party = net.party(stake=3 * UNIT)
+        roster.append(party.chain.market.claim_slot(job_id, slot, party.account))
     close_round(job_id, verifier, roster[0], 0, work=(), roster=tuple(roster), cursors=(0,) * shape["replicas"])
 
     work = tuple(Work(slot=lease.slot, lease=lease.lease, steps=1, newest_update="22" * 32) for lease in roster)
+    # Each reader has its own client, because a client caches the records.
+    readers = {worker: ChainClient.connect(net.network) for worker in (roster[0], None)}
     for cursor in range(1, _ROUNDS + 1):
         net.advance_time(10)
-        previous = poll_job(net.reader, job_id, spec, previous=None, worker=roster[0])
+        previous = {worker: poll_job(chain, job_id, spec, previous=None) for worker, chain in readers.items()}
         cursors = (cursor,) * shape["replicas"]
         close_round(job_id, verifier, roster[0], 1, work=work, roster=tuple(roster), cursors=cursors)
-    return [num_workers, count_poll(net, spec, previous, roster[0]), count_poll(net, spec, previous, None)]
+    return [num_workers, *(count_poll(chain, spec, previous[worker], worker) for worker, chain in readers.items())]
 
 
 def main() -> None:
