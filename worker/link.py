@@ -288,7 +288,7 @@ class RelayLink(PipelineLink):
         while self._is_sending:
             self._wait()
         for upload in self._uploads:
-            upload.result()  # A stage must not sign a tensor that it has failed to put.
+            upload.result()  # After an unexpected error, the stage must not sign a tensor that it has not put.
         received, sent = {}, {}
         for direction, sender in list_boundaries(self._model.num_stages):
             keys = self._list_keys(sender, direction)

@@ -221,7 +221,8 @@ def run_microbatches(
     """Run the passes, keeping the activations of `kept_layers` layers, or of none after an out-of-memory error."""
     global _ran_out_of_memory  # noqa: PLW0603
     model = _stages[key]
-    for other in _stages.values():  # A replay that has ended early may have left a gradient on the device too.
+    # The stages of a replay take turns on the device. Their proxies do not forward `offload_gradient`.
+    for other in _stages.values():
         if other is not model:
             other.offload_gradient()
     # A stage that keeps whole passes moves them to the host, which has room only for the inputs of the layers.

@@ -268,7 +268,10 @@ class TrainOptions(spec.Hyperparameters):
         inherit="given",
     )
     eval_steps: spec.Steps | None = option(
-        None, "Steps between evaluations. Default: 2 to 10 evaluations in all.", group=EVALUATION, inherit="given"
+        None,
+        "Steps between evaluations, which are at least a round's on a network. Default: 2 to 10 evaluations in all.",
+        group=EVALUATION,
+        inherit="given",
     )
     eval_sequences: spec.BatchSize | None = option(
         None, "Maximum number of validation sequences per evaluation. Default: at most 64.", group=EVALUATION
@@ -306,7 +309,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     stages: spec.Stages | None = option(
         None,
-        "Number of pipeline stages. Default: 1, or for full training on a network the fewest that fit the workers.",
+        "Number of pipeline stages. Default: 1. Full training with an untied head takes as many as its workers need.",
         group=COMPUTE,
         inherit="fixed",
     )

@@ -196,7 +196,7 @@ class StrikeCheck:
         self._strikes: dict[int, _Strikes] = {}  # By slot, so that a later lease replaces an earlier one.
 
     def begin_round(self, replicas: Sequence[Members], *, merged: Collection[Members]) -> None:
-        """Give each replica its baselines for a round, and start the round's curves. A second call does no harm.
+        """Give each replica its baselines for a round, and start the round's curves. A second call keeps the baselines.
 
         A replica that was merged keeps its baselines. Any other copies those of a random merged replica, or without
         one, those of the replica with which it shares the most workers.

@@ -148,7 +148,10 @@ class RelayStore(ABC):
 
     @abstractmethod
     def note_step(self, run: Run, cursor: int, stage: int, num_stages: int) -> None:
-        """Note a stage's message of a step. The message of the last missing stage starts the step's expiry."""
+        """Note a stage's message of a step. The message of the last missing stage starts the step's expiry.
+
+        The run's earlier steps expire with that step at the latest, because a restart can lose their notes.
+        """
 
     @abstractmethod
     def note_stop(self, run: Run) -> None:
@@ -206,6 +209,7 @@ class _Step:
     digests: dict[TensorKey, str] = field(default_factory=dict)
     tensors: dict[TensorKey, _Tensor] = field(default_factory=dict)
     posted_stages: set[int] = field(default_factory=set)
+    is_expiring: bool = False
     has_expired: bool = False
 
 
@@ -270,7 +274,10 @@ class MemoryRelayStore(RelayStore):
             return
         step.posted_stages.add(stage)
         if len(step.posted_stages) == num_stages:
-            self._expiries.append((self._clock() + KEEP_TENSOR_SECONDS, run.job, step))
+            for other_cursor, other in self._open_run(run).steps.items():
+                if other_cursor <= cursor and not other.is_expiring:
+                    other.is_expiring = True
+                    self._expiries.append((self._clock() + KEEP_TENSOR_SECONDS, run.job, other))
 
     def note_stop(self, run: Run) -> None:
         stored = self._open_run(run)

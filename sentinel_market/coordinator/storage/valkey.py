@@ -70,6 +70,7 @@ end
 
 local function job_of(name) return string.match(name, '^[^/]+') end
 local function run_of(name) return string.match(name, '^[^/]+/[^/]+') end
+local function cursor_of(step) return tonumber(string.match(step, '%d+$')) end
 local function usage(account) return tonumber(call('HGET', 'bytes', account)) or 0 end
 
 local function charge(job, size, sender)
@@ -140,7 +141,10 @@ end
 function operations.note_step(step, rounds, stage, num_stages)
   open_step(step, rounds)
   if call('SADD', 'stages:' .. step, stage) == 1 and call('SCARD', 'stages:' .. step) == tonumber(num_stages) then
-    call('ZADD', 'expiries', now + KEEP_SECONDS, step)
+    local run = run_of(step)
+    for _, other in ipairs(call('SDIFF', 'steps:' .. run, prefix .. 'expired:' .. run)) do
+      if cursor_of(other) <= cursor_of(step) then call('ZADD', 'expiries', 'NX', now + KEEP_SECONDS, other) end
+    end
   end
 end
 

@@ -297,6 +297,7 @@ class TrainingSection(Hyperparameters):
             None they are sent in `precision`.
         min_learning_rate: The decay ends here.
         eval_steps: The validation loss is measured at the first checkpoint after each multiple of this many steps.
+            On a network, see `JobSpec.evaluation_interval`.
         eval_sequences: The most validation sequences on which it is measured. With 0 it is never measured.
     """
 

@@ -144,6 +144,17 @@ def test_a_step_expires_a_minute_after_the_message_of_its_last_stage(make_store:
     assert store.used_bytes == 3 * KEY_BYTES
 
 
+def test_a_step_whose_note_was_lost_expires_with_a_later_one(make_store: MakeStore, clock: ManualClock) -> None:
+    store = make_store(max_bytes=10**9)
+    later = KEY._replace(cursor=10)
+    put(store, KEY)
+    put(store, later)
+    for stage in range(3):
+        store.note_step(RUN, 2, stage, num_stages=3)
+    clock.advance(KEEP_TENSOR_SECONDS)
+    assert (get(store, KEY), get(store, later)) == (None, b"tensor")
+
+
 def test_a_stop_expires_the_whole_run_with_its_later_tensors_and_keeps_the_digests(
     make_store: MakeStore, clock: ManualClock
 ) -> None:
