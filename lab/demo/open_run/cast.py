@@ -23,6 +23,7 @@ JOB_OPTIONS: Final = {
     "round-seconds": 10,
     # The quote would choose these from measured speeds, but the volunteers' machines are slower than they measure.
     "price": "0.001",
+    "step-seconds": 4,
     "timeout-seconds": 600,
 }
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
 
-from lab.demo.open_run.cast import BACKERS, SLOTS, VOLUNTEERS
+from lab.demo.open_run.cast import BACKERS, JOB_OPTIONS, SLOTS, VOLUNTEERS
 from lab.demo.open_run.money import BackerSummary, Money
 from lab.demo.open_run.summary import Summary, WorkerSummary, find_failures
 
@@ -78,3 +79,8 @@ def test_each_claim_can_fail(who: str, changes: dict[str, Any], failure: str) ->
         if name.startswith(who):
             part.update(changes)
     assert failure in "\n".join(find_failures(Summary.model_validate(fields)))
+
+
+def test_the_job_allows_the_step_of_every_volunteer() -> None:
+    """A worker times a step before it claims, and the demo would wait in vain for one that is too slow."""
+    assert all(JOB_OPTIONS["step-seconds"] in range(math.floor(item.step_seconds) + 1, 10) for item in VOLUNTEERS)
