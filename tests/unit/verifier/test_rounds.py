@@ -285,6 +285,19 @@ def test_a_closed_job_waits_for_a_stage_whose_neighbour_has_delivered_and_left(s
     assert job.records[-1].cursors == (1, 1)
 
 
+def test_a_closed_job_waits_for_a_pipeline_whose_first_step_it_has_not_seen_yet(start_job: StartJob) -> None:
+    job, delayed = start_job(replicas=2, stages=2), []
+    job.train(replica=1)
+    job.chain.close_job(JOB)
+    job.train(change=lambda sent: delayed.append(sent) if sent.worker == FIRST else sent)
+    job.leave(SECOND)
+    for message in delayed:
+        job.post(job.workers[FIRST], message)
+    job.settle()
+
+    assert job.records[-1].cursors == (1, 1)
+
+
 def test_a_newcomer_gets_on_the_roster_only_when_it_has_qualified(start_job: StartJob) -> None:
     job = start_job(replicas=2)
     job.leave(SECOND)
