@@ -20,7 +20,7 @@ from sentinel_market.engine.config.spec import (
 )
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.models.base_model import resolve_model
-from sentinel_market.engine.models.families import FAMILIES
+from sentinel_market.engine.models.families import FAMILIES, parse_config
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.models.store import store_folder
 from sentinel_market.protocol.job import JobSpec, RoundsSection
@@ -75,6 +75,7 @@ _OTHER_CONFIGS: dict[str, dict[str, Any]] = {
         "original_max_position_embeddings": 32,
         "rope_scaling": {"type": "longrope", "short_factor": [1.0, 1.1, 1.5], "long_factor": [2, 9.0, 40.0]},
     },
+    "narrow-llama": {"model_type": "narrow_llama", "boundary_channels": 8, "boundary_layers": [2]},
     "olmo": {"model_type": "olmo", "clip_qkv": 1.0},
     "olmo-2": {"model_type": "olmo2", "rope_theta": 500_000},
     "olmo-3": {
@@ -198,6 +199,7 @@ def write_model(
     """Write a model as the hub has it. Biases and norms are random too, so that a test sees if any is left out."""
     from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
+    parse_config(ALL_CONFIGS[family])  # This registers a family that transformers lacks.
     torch.manual_seed(0)
     config = AutoConfig.for_model(**json.loads(json.dumps(ALL_CONFIGS[family] | (changes or {}))))
     auto_class: Any = AutoModelForCausalLM

@@ -66,7 +66,7 @@ def require_paying_step(model: Stage, spec: JobSpec, policy: JobPolicy, clock: C
         raise JobUnavailableError(describe_low_pay(hourly_price(price, seconds), policy.min_hourly_pay))
     if seconds > allowed_seconds:
         raise JobUnavailableError(
-            f"a step takes this machine {seconds:,.1f} s now, and the job allows {allowed_seconds:,.1f} s"
+            f"a step takes this machine {seconds:,.2f} s now, and the job allows {allowed_seconds:,.2f} s"
         )
 
 
@@ -106,7 +106,7 @@ def _make_random_batch(model: Stage, config: TrainingConfig, *, length: int, row
     tokens, targets = torch.randint(section.vocab_size, (2, rows, length), generator=generator)
     # An inverted id starts a new document. So the trial also runs the attention of packed rows.
     tokens[:, length // 2] = ~tokens[:, length // 2]
-    activation, output_gradient = torch.randn((2, rows, length, section.dim), generator=generator)
+    activation, output_gradient = torch.randn((2, rows, length, model.boundary_dim), generator=generator)
     microbatch = Microbatch(
         tokens=tokens,
         targets=targets,

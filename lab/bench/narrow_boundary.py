@@ -1,13 +1,11 @@
 """Measure what a narrow boundary between pipeline stages costs in learning, in plain torch.
 
 A Llama of width 256 and 8 layers reads Jane Austen's novels once, in 4 stages and with Muon. Every boundary has the
-product's codec of 4 bits. A narrow boundary adds a learned projection to fewer channels before the codec. After the
-codec come a projection back and a table by token id, as in MAPL (Janson et al.,
-https://arxiv.org/abs/2606.05484).
+product's codec of 4 bits. A narrow boundary puts the modules of `modeling_narrow_llama` around that codec.
 
-A case is `CHANNELS/RANK`, with the rank of the table's trained part. The control is the last stage alone, which shows
-what the model learns if nothing but the token ids crosses the boundaries. The *gap* is the control's loss minus that of
-full channels. A run takes about six minutes on one core.
+A case is a number of channels. The control is the last stage alone, which shows what the model learns if nothing but
+the token ids crosses the boundaries. The *gap* is the control's loss minus that of full channels.
+A run takes about six minutes on one core.
 """
 
 from __future__ import annotations
@@ -30,15 +28,14 @@ from lab.bench.learning import interpolate_tokens
 from lab.demo.real_run.inputs import fetch_novels
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.boundaries import BLOCK_CHANNELS
+from sentinel_market.engine.models.initialization import EMBEDDING_STD
+from sentinel_market.engine.models.modeling_narrow_llama import BoundaryInput, BoundaryOutput, NarrowLlamaConfig
 from sentinel_market.engine.values.codecs.boundaries import BlockCodec, BoundaryCodec, CentredCodec
 
 _VOCAB_SIZE: Final = 2048
 _SEQ_LEN: Final = 64
 _VALIDATION_STRIDE: Final = 32
 _BITS: Final = 4
-_EMBEDDING_STD: Final = 0.5
-_PROJECTION_RATE: Final = 0.3
-"""The projections take this share of the learning rate."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,37 +71,23 @@ def _round_trip(tensor: Tensor, codec: BoundaryCodec) -> Tensor:
 
 
 class NarrowBoundary(nn.Module):
-    """Sends `channels` values for each token. The receiver adds a row of a table, which it looks up itself.
+    """The product's two halves of a boundary with its initial weights, and the codec between them."""
 
-    The table is a frozen one plus a trained product of the given rank. At first, the projections pass the leading
-    channels, and the frozen table restores the embedding's other channels.
-
-    Args:
-        embedding: The model's initial embedding: shape [vocabulary, width].
-    """
-
-    def __init__(self, embedding: Tensor, *, channels: int, rank: int) -> None:
+    def __init__(self, width: int, channels: int) -> None:
         super().__init__()
-        vocab_size, width = embedding.shape
-        self.narrow = nn.Parameter(torch.eye(channels, width))
-        self.widen = nn.Parameter(torch.eye(channels, width))
-        self.frozen = embedding * (torch.arange(width) >= channels)
-        self.rows = nn.Embedding(vocab_size, rank)
-        self.lift = nn.Linear(rank, width, bias=False)
-        nn.init.normal_(self.rows.weight, std=_EMBEDDING_STD)
-        nn.init.zeros_(self.lift.weight)
+        config = NarrowLlamaConfig(vocab_size=_VOCAB_SIZE, hidden_size=width, boundary_channels=channels)
+        self.sender, self.receiver = BoundaryOutput(config), BoundaryInput(config)
+        self._channels = channels
+        nn.init.eye_(self.sender.channel_proj.weight)
+        nn.init.eye_(self.receiver.channel_proj.weight)
+        nn.init.normal_(self.receiver.table.weight, std=EMBEDDING_STD)
+        nn.init.zeros_(self.receiver.table_proj.weight)
 
     def forward(self, hidden: Tensor, ids: Tensor) -> Tensor:
         """Return the next stage's input [B, T, width] for an activation [B, T, width] and its token ids [B, T]."""
-        sent = _Quantize.apply(hidden @ self.narrow.T)  # type: ignore[no-untyped-call]
-        received: Tensor = self.frozen[ids] + sent @ self.widen + self.lift(self.rows(ids))
+        sent = _Quantize.apply(self.sender(hidden)[..., : self._channels])  # type: ignore[no-untyped-call]
+        received: Tensor = self.receiver(sent, ids)
         return received
-
-    @torch.no_grad()
-    def retract(self) -> None:
-        """Make the rows of both projections orthonormal again after a small step, by one Newton-Schulz iteration."""
-        for matrix in (self.narrow, self.widen):
-            matrix.copy_(1.5 * matrix - 0.5 * matrix @ matrix.T @ matrix)
 
 
 class Pipeline(nn.Module):
@@ -128,13 +111,9 @@ class Pipeline(nn.Module):
             if isinstance(module, nn.Linear):
                 depth_scale = math.sqrt(2 * num_layers) if name.endswith(("o_proj", "down_proj")) else 1
                 nn.init.normal_(module.weight, std=module.in_features**-0.5 / depth_scale)
-        nn.init.normal_(self.llama.model.embed_tokens.weight, std=_EMBEDDING_STD)
-        self.boundaries: list[NarrowBoundary] = []
-        if "/" in case:
-            channels, rank = map(int, case.split("/"))
-            embedding = self.llama.model.embed_tokens.weight.detach()
-            self.boundaries = [NarrowBoundary(embedding, channels=channels, rank=rank) for _ in range(1, num_stages)]
-        self._registered = nn.ModuleList(self.boundaries)  # The list above keeps their type.
+        nn.init.normal_(self.llama.model.embed_tokens.weight, std=EMBEDDING_STD)
+        num_narrow = num_stages - 1 if case.isdecimal() else 0
+        self.boundaries = nn.ModuleList(NarrowBoundary(setup.width, int(case)) for _ in range(num_narrow))
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the mean loss in nats of token ids with the shape [B, T + 1]."""
@@ -175,15 +154,9 @@ def make_optimizers(model: Pipeline, learning_rate: float) -> list[torch.optim.O
     """Return Muon for the hidden matrices and the projections, and AdamW for the tables, the head and the norms."""
     linears = [module for module in model.modules() if isinstance(module, nn.Linear)]
     matrices = [module.weight for module in linears if module is not model.llama.lm_head]
-    projections = [matrix for boundary in model.boundaries for matrix in (boundary.narrow, boundary.widen)]
-    in_muon = {*matrices, *projections}
-    others = [parameter for parameter in model.parameters() if parameter not in in_muon]
-    groups: list[dict[str, Any]] = [
-        {"params": matrices},
-        {"params": projections, "lr": _PROJECTION_RATE * learning_rate},
-    ]
+    others = [parameter for parameter in model.parameters() if parameter not in set(matrices)]
     return [
-        torch.optim.Muon(groups, lr=learning_rate, momentum=0.9, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"),
+        torch.optim.Muon(matrices, lr=learning_rate, momentum=0.9, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"),
         torch.optim.AdamW(others, lr=learning_rate, betas=(0.9, 0.95), weight_decay=0),
     ]
 
@@ -207,8 +180,6 @@ def measure(setup: Setup, case: str, train: Tensor, validation: Tensor) -> float
             optimizer.step()
             optimizer.zero_grad()
             scheduler.step()
-        for boundary in model.boundaries:
-            boundary.retract()
     with torch.no_grad():
         total = sum(float(model(rows)) * len(rows) for rows in torch.split(validation, setup.batch_size))
     return total / len(validation)
@@ -233,7 +204,7 @@ def compare(setup: Setup, cases: Sequence[str], *, other_steps: Sequence[int]) -
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("cases", nargs="*", default=["16/16", "32/16", "64/16"], metavar="CHANNELS/RANK")
+    parser.add_argument("cases", nargs="*", default=["16", "32", "64"], metavar="CHANNELS")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--other-steps", nargs="*", type=int, default=[520], help="further runs with full channels")
     arguments = parser.parse_args()

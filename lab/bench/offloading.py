@@ -136,7 +136,7 @@ def _trace_stage_on_gpu(spec: JobSpec, index: int) -> int:
     config, size = training_config(spec), memory.offloaded_group(spec)
     stage = make_stage(spec, index, "cuda", group=size, max_kept=size)
     tokens = torch.ones(config.microbatch_size, spec.model.seq_len, dtype=torch.int64)
-    boundary = torch.zeros(*tokens.shape, spec.model.dim)
+    boundary = torch.zeros(*tokens.shape, spec.boundary_dim)
     forward = Microbatch(tokens, tokens, activation=None if stage.is_first else boundary)
     passes = [forward] if stage.is_last else [forward, replace(forward, output_gradient=boundary)]
     stage.load_weights(torch.empty(stage.size))

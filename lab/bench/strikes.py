@@ -28,6 +28,7 @@ from sentinel_detector.metrics import Direction
 from sentinel_market.engine.compute.classes import class_settings
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Sequences
+from sentinel_market.engine.models.architecture import with_narrow_boundaries
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.merge import Contribution, merge_round
@@ -63,6 +64,7 @@ class Setup:
 
     Attributes:
         model: "AdamW" or "Muon" for pretraining, "LoRA" for a tiny random base, or "SmolLM2" for a job like the demo's.
+            "Narrow" pretrains a wider model with 1/16 of its channels at each boundary.
         event: What happens at CHANGE_STEP: "none", "new data" (from Python code to chats in JSON) or "loss spike".
     """
 
@@ -108,6 +110,9 @@ def make_workload(setup: Setup, seed: int) -> Workload:
         return replace(demo, config=config)
     if setup.model == "LoRA":
         section = replace(tiny_base("llama", "lora"), seq_len=_SEQ_LEN)
+    elif setup.model == "Narrow":
+        plain = small_llama(dim=256, num_layers=STAGES, num_heads=2, num_kv_heads=1, ffn_dim=128, seq_len=_SEQ_LEN)
+        section = with_narrow_boundaries(plain, 16, STAGES)
     else:
         section = small_llama(dim=64, num_layers=STAGES, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=_SEQ_LEN)
     config = make_training_config(
@@ -350,7 +355,7 @@ def print_honest_jobs(setups: Sequence[Setup], seeds: Sequence[int]) -> None:
 def main() -> None:
     """Run the measurements."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["lies", "other-lies", "honest", "demo", "control"])
+    parser.add_argument("part", choices=["lies", "other-lies", "honest", "demo", "control", "narrow"])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1], help="the settings were chosen with 0")
     arguments = parser.parse_args()
     torch.manual_seed(0)
@@ -361,6 +366,9 @@ def main() -> None:
         elif arguments.part == "control":
             with mock.patch.object(strikes, "WARMUP_STEPS", sys.maxsize):  # No tensor ever meets a threshold.
                 print_lies(list(run_trials(Setup("AdamW"), arguments.seeds[0], ONSETS[:1], ["sign flip"])))
+        elif arguments.part == "narrow":
+            print_honest_jobs([Setup("Narrow", event=event) for event in ("none", "new data")], arguments.seeds)
+            print_lies(list(run_trials(Setup("Narrow"), arguments.seeds[0], ONSETS, PAPER_ATTACKS)))
         elif arguments.part == "other-lies":
             print_lies(list(run_trials(Setup("AdamW"), arguments.seeds[0], ONSETS[1:], OTHER_ATTACKS)))
         else:

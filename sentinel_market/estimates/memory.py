@@ -226,7 +226,7 @@ def offloaded_device_bytes(spec: TrainSpec, stage: int, device_type: str) -> int
     """Return the device memory of a stage that streams its trained layers, without the runtime."""
     model, stages, group = spec.model, spec.parallelism.stages, offloaded_group(spec)
     table = _FLOAT_BYTES * model.vocab_size * model.dim
-    layer = _FLOAT_BYTES * model.layer_trained
+    layer = _FLOAT_BYTES * (model.layer_trained + model.boundary_size)
     computing = max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
     if stages == 1:
         # The gradient of a tied table waits for the backward pass of the embedding.
@@ -287,7 +287,7 @@ def replay_state(spec: TrainSpec, *, on_gpu: bool) -> PipelineState:
 def _evaluated_bytes(spec: TrainSpec) -> int:
     """Return the activations that pass between two stages in an evaluation or a loss check, without quantization."""
     sequences = max(spec.training.eval_sequences, loss_check_rows(spec.model.seq_len))
-    return _FLOAT_BYTES * sequences * spec.model.seq_len * spec.model.dim
+    return _FLOAT_BYTES * sequences * spec.model.seq_len * spec.boundary_dim
 
 
 def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
@@ -587,7 +587,7 @@ def step_boundary_bytes(spec: TrainSpec) -> int:
     if spec.parallelism.stages == 1:
         return 0
     training = spec.training
-    shape = min(training.microbatch_size, training.batch_size), spec.model.seq_len, spec.model.dim
+    shape = min(training.microbatch_size, training.batch_size), spec.model.seq_len, spec.boundary_dim
     return 2 * training.num_microbatches * boundary_bytes(training, shape, "forward")
 
 

@@ -78,7 +78,7 @@ def join_digests(digests: Iterable[str]) -> str:
 def max_tensor_bytes(spec: JobSpec) -> int:
     """Return the size limit of a tensor. It needs no model."""
     rows, length = min(spec.training.microbatch_size, spec.training.batch_size), spec.model.seq_len
-    shape = (rows, length, spec.model.dim)
+    shape = (rows, length, spec.boundary_dim)
     activation_bytes = max(boundary_bytes(in_class.training, shape, "forward") for in_class in spec.by_class)
     return _HEADER_BYTES + activation_bytes
 

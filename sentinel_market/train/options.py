@@ -337,6 +337,13 @@ class TrainOptions(spec.Hyperparameters):
         "Bit width of the activations and gradients between pipeline stages. Default: quantized only on a slow link.",
         group=COMPUTE,
     )
+    boundary_channels: Annotated[int, Field(ge=1, le=65_536)] | None = option(
+        None,
+        "Pretrain a Llama that sends only this many learned channels of a token between its --stages, such as 1/16 of "
+        "its width. The result needs trust_remote_code in transformers, and has no GGUF. Default: all channels.",
+        group=COMPUTE,
+        inherit="fixed",
+    )
 
     def __post_init__(self) -> None:
         given = {name: getattr(self, name) for name in get_options(type(self))}

@@ -25,6 +25,7 @@ from sentinel_detector import Detector, Observation
 from sentinel_detector.metrics import Direction
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED, token_ids
+from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.models.store import load_stored_tensor
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Microbatch
@@ -84,10 +85,11 @@ class _Boundaries:
 
     def __init__(self, last_stage: Stage, config: TrainingConfig) -> None:
         self._config = config
-        self._width = last_stage.section.dim
+        self._width = last_stage.boundary_dim
         head = last_stage.locate_head()
         # A frozen head is mapped from the store, so the check never waits for the job's device.
         self._head = load_stored_tensor(last_stage.section, head) if isinstance(head, str) else head
+        self._projection = last_stage.locate_input_projection()
 
     def observe(
         self, detector: Detector, tensors: BoundaryTensors, last_weights: Tensor, *, is_trusted: bool = False
@@ -113,12 +115,19 @@ class _Boundaries:
         has_target = targets != IGNORED
         if not has_target.any():
             return  # The true gradients are zero, which is an outlier.
-        head = self._head if isinstance(self._head, Tensor) else self._head.view(last_weights)
-        extras = {"target_embeddings": head[targets * has_target] * has_target[..., None]}
+        embeddings = _read_parameter(self._head, last_weights)[targets * has_target] * has_target[..., None]
+        if self._projection is not None:  # The gradient has passed backward through this matrix too.
+            embeddings = embeddings.float() @ _read_parameter(self._projection, last_weights)
+        extras = {"target_embeddings": embeddings}
         for boundary in reversed(range(len(tensors.gradients))):
             gradient = get_codec(self._config, "backward").decode(tensors.gradients[boundary], shape)
             yield boundary + 1, "backward", gradient, extras
             extras = {"stage_input": gradient}
+
+
+def _read_parameter(parameter: ParameterSpec | Tensor, weights: Tensor) -> Tensor:
+    """Return a frozen parameter as it is, and a trained one from its stage's flat vector."""
+    return parameter if isinstance(parameter, Tensor) else parameter.view(weights)
 
 
 def _make_detector() -> Detector:

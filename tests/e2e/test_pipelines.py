@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from lab.bench.programs import post_job
+from sentinel_market.engine.compute.classes import portable_class
+from sentinel_market.engine.models.architecture import with_narrow_boundaries
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec, RoundsSection
@@ -18,10 +20,12 @@ from sentinel_market.protocol.market import NO_UPDATE, LeaseId
 from sentinel_market.protocol.messages import LocalStepMessage
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.errors import CoordinatorUnavailableError
+from testbed.corpus import small_llama
 from testbed.market import make_spec
 from testbed.models import chats, load_test_model, write_model
 from testbed.network import COORDINATOR, PASSWORD, SUBMITTER, WITHOUT_FEES, LabNetwork
 from tests.e2e.test_killed import assert_exact
+from tests.support.variants import soak
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -71,6 +75,32 @@ def test_two_replicas_of_three_stages_end_with_the_bits_of_a_local_run(tmp_path:
         assert job.payroll.steps == StepTotals(released=3 * 48)
         assert any(len(record.work) == 6 for record in records)
         assert not any(record.dropped for record in records)
+        assert_exact(network, spec, job)
+    assert_no_traceback(tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["native", soak("portable")])
+def test_a_pipeline_with_narrow_boundaries_passes_all_audits(tmp_path: Path, kind: str) -> None:
+    plain = small_llama(dim=32, num_layers=3, num_heads=2, num_kv_heads=2, ffn_dim=48, seq_len=16, vocab_size=272)
+    spec = make_spec(
+        with_narrow_boundaries(plain, 8, 3),
+        steps=8,
+        stages=3,
+        audit="all",
+        rounds=RoundsSection(steps=4, seconds=60),
+        compute_class=portable_class() if kind == "portable" else None,
+        optimizer="muon",
+        activation_bits=4,
+    )
+
+    with LabNetwork(tmp_path / "network") as network:
+        market = network.reader.market
+        job_id = start_job(network, spec)
+        wait_until(network, lambda: market.get_job(job_id).is_settled)
+
+        job = market.get_job(job_id)
+        assert job.payroll.steps == StepTotals(released=3 * 8)
+        assert not any(record.dropped for record in market.list_records(job))
         assert_exact(network, spec, job)
     assert_no_traceback(tmp_path)
 

@@ -29,6 +29,8 @@ def write_wide_model(
     wide = config | {name: size for name, size in _WIDE_SIZES.items() if config.get(name)} | settings
     if family == "exaone-4":  # Its heads must add up to the hidden size.
         wide["head_dim"] = wide["hidden_size"] // wide["num_attention_heads"]
+    if family == "narrow-llama":
+        wide["boundary_channels"] = 64
     with patch.dict(ALL_CONFIGS, {family: wide}):
         return write_model(folder, family, dtype=dtype)
 

@@ -10,7 +10,7 @@ ActivationBits = Literal[4, 8]
 Direction = Literal["forward", "backward"]
 """Activations go forward, and their gradients backward."""
 Shape = tuple[int, int, int]
-"""The sequences of a microbatch, their length, and the width of the model."""
+"""The sequences of a microbatch, their length, and the width of the boundary."""
 
 BLOCK_CHANNELS: Final = 64
 """This many channels of a token are rotated together, and share a scale."""

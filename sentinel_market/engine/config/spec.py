@@ -12,6 +12,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache
+from itertools import pairwise
 from typing import Annotated, Any, Final, Literal
 
 from blake3 import blake3
@@ -176,6 +177,33 @@ class ModelSection:
         """Whether the embedding and the head share one matrix."""
         return self.settings.get("tie_word_embeddings") is True
 
+    @property
+    def boundary_channels(self) -> int:
+        """The width of the model's narrow boundaries, or 0 if it has none. See `models.modeling_narrow_llama`."""
+        return self.settings["boundary_channels"] if self.boundary_layers else 0
+
+    @property
+    def boundary_layers(self) -> tuple[int, ...]:
+        """The indices of the layers that follow a narrow boundary. There are none if the settings are malformed."""
+        channels, layers = self.settings.get("boundary_channels"), self.settings.get("boundary_layers")
+        if not isinstance(layers, list) or any(type(number) is not int for number in (channels, *layers)):
+            return ()
+        is_ascending = all(before < after for before, after in pairwise((0, *layers, self.num_layers)))
+        return tuple(layers) if is_ascending and channels in range(1, self.dim + 1) else ()
+
+    @property
+    def boundary_size(self) -> int:
+        """The parameters of one narrow boundary: three projections and a table. The sizes of a layer leave them out."""
+        return self.boundary_channels * (3 * self.dim + self.vocab_size)
+
+    def has_narrow_cut(self, stages: int) -> bool:
+        """Return whether this many stages meet at the model's narrow boundaries. Any other number is cut as usual."""
+        return stages > 1 and stages == len(self.boundary_layers) + 1
+
+    def boundary_dim(self, stages: int) -> int:
+        """Return the width of the activations that pass between this many stages."""
+        return self.boundary_channels if self.has_narrow_cut(stages) else self.dim
+
     def frozen_layer_bytes(self, precision: Precision = "fp32") -> int:
         """Estimate the bytes of the base model's matrices in one block. With bf16, a GPU holds at most 16 bits."""
         num_weights = self.layer_weights - (self.layer_trained if self.is_lora else 0)
@@ -194,6 +222,8 @@ class ModelSection:
         A trained embedding counts as the blocks that have as many parameters. A trained head counts twice, because its
         backward pass holds several copies of it. Each further block goes to the stage that has the least so far.
         """
+        if self.has_narrow_cut(stages):
+            return tuple(stop - start for start, stop in pairwise((0, *self.boundary_layers, self.num_layers)))
         table = 0 if self.even_cut else self.table_size
         embedding, head = (copies * table // max(1, self.layer_trained) for copies in (1, 2))
         return _cut_layers(self.num_layers, stages, embedding=embedding, head=head)
@@ -204,10 +234,11 @@ class ModelSection:
         if self.is_lora:
             return max(sizes) + 2 * len(self.trainable_tokens) * self.dim
         if stages == 1 and self.has_tied_embeddings:
-            return sizes[0] + self.vocab_size * self.dim
+            sizes[0] += self.vocab_size * self.dim
         sizes[0] += self.table_size
         sizes[-1] += self.table_size
-        return max(sizes)
+        num_boundaries = 1 if self.has_narrow_cut(stages) else len(self.boundary_layers)
+        return max(sizes) + num_boundaries * self.boundary_size
 
 
 @with_config(STRICT)
@@ -444,6 +475,11 @@ class TrainSpec:
         if not self.training.has_local_steps and self.parallelism.replicas == 1:
             return 0
         return math.ceil(self.training.steps / (self.training.update_steps * self.parallelism.replicas))
+
+    @property
+    def boundary_dim(self) -> int:
+        """The width of the activations between two stages."""
+        return self.model.boundary_dim(self.parallelism.stages)
 
     @property
     def step_size(self) -> int:

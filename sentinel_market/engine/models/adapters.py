@@ -19,8 +19,10 @@ EXPERT_MATRICES: Final = ("gate_up_proj", "down_proj")
 TOKEN_ROWS: Final = "lora_tokens"
 """The parameter [n, D] of the embedding, and of the head, that replaces the rows of the n trainable tokens."""
 _ATTENTION: Final = ("self_attn", "linear_attn")
-_NEVER_ADAPTED: Final = ("indexer", "attn_hyper_connection", "mlp_hyper_connection")
-"""Like a router, these parts of Qwen4 only select or weight the outputs of others, so they stay frozen."""
+BOUNDARY_MODULES: Final = ("boundary_input", "boundary_output")
+"""The parts of a decoder layer that belong to a narrow boundary."""
+_NEVER_ADAPTED: Final = ("indexer", "attn_hyper_connection", "mlp_hyper_connection", *BOUNDARY_MODULES)
+"""Like a router, these parts of Qwen4 and narrow boundaries only select or weight other outputs. They stay frozen."""
 
 
 def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -> None:

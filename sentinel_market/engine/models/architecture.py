@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
+from itertools import accumulate
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
@@ -24,11 +25,12 @@ from torch.overrides import TorchFunctionMode
 
 from sentinel_market.engine.compute.kernels import scalar_log, scalar_power
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.models.adapters import add_adapters, get_experts
+from sentinel_market.engine.models.adapters import BOUNDARY_MODULES, add_adapters, get_experts
 from sentinel_market.engine.models.families import (
     COUNT_SETTINGS,
     FAMILIES,
     MAX_TOTAL_HEADS,
+    NARROW_LLAMA,
     ROTARY_FACTOR_KEY,
     WIDTH_SETTINGS,
     count_experts,
@@ -91,6 +93,29 @@ def with_token_ids(model: ModelSection, *, bos: int | None = None, eos: int | No
     if model.is_pretrained:
         return model
     return with_architecture(model, {**model.settings, **NO_TOKEN_IDS, "bos_token_id": bos, "eos_token_id": eos})
+
+
+def with_narrow_boundaries(model: ModelSection, channels: int, stages: int) -> ModelSection:
+    """Return a Llama from scratch with a narrow boundary between every two of these stages. The cut stays as it is.
+
+    Raises:
+        ConfigError: The model cannot have such boundaries.
+    """
+    option = f"--boundary-channels {channels}"
+    if model.is_pretrained:
+        raise ConfigError(f"{option} is only for pretraining, and {model.name} has weights; remove that option")
+    family = model.settings["model_type"]
+    if family != "llama":
+        raise ConfigError(f"{option} needs the model_type llama, and {model.name} has {family}; remove that option")
+    if channels >= model.dim:
+        raise ConfigError(f"{option} is not below the model's width of {model.dim}; use fewer channels")
+    if not 1 < stages <= model.num_layers:
+        raise ConfigError(f"{option} needs a pipeline; set --stages to a number from 2 to {model.num_layers}")
+    layers = list(accumulate(model.layers_per_stage(stages)[:-1]))
+    boundaries = {"model_type": NARROW_LLAMA, "boundary_channels": channels, "boundary_layers": layers}
+    if model.initializer_range:  # The fixed embedding is as large as the first stage's initial embedding.
+        boundaries["fixed_embedding_scale"] = model.initializer_range
+    return with_architecture(model, {**model.settings, **boundaries})
 
 
 def require_valid_architecture(model: ModelSection) -> None:
@@ -313,16 +338,15 @@ def _with_sizes(model: ModelSection) -> ModelSection:
             "context or learned positions cannot grow; use a shorter --seq-len"
         )
     layers = get_layers(transformer)
-    num_weights = sum(weight.numel() for weight in layers.parameters() if weight.ndim > 1)
+    by_layer = [_list_block_parameters(layer) for layer in layers]
+    num_weights = sum(weight.numel() for weights in by_layer for weight in weights if weight.ndim > 1)
     num_experts, num_active = count_experts(transformer.config)
     in_experts = 0
     for experts in get_experts(layers):
         in_experts += sum(weight.numel() for weight in experts.parameters())
-    trained_per_layer = []
-    for layer in layers:
-        trained_per_layer.append(sum(weight.numel() for weight in layer.parameters() if weight.requires_grad))
+    trained_per_layer = [sum(weight.numel() for weight in weights if weight.requires_grad) for weights in by_layer]
     num_idle = in_experts * (num_experts - num_active) // num_experts if num_experts else 0
-    return dataclasses.replace(
+    model = dataclasses.replace(
         model,
         dim=transformer.config.hidden_size,
         num_layers=len(layers),
@@ -331,3 +355,14 @@ def _with_sizes(model: ModelSection) -> ModelSection:
         layer_active_weights=(num_weights - num_idle) // len(layers),
         layer_trained=max(trained_per_layer),
     )
+    if transformer.config.model_type == NARROW_LLAMA and not model.boundary_layers:
+        raise ConfigError(
+            f"{model.name} needs boundary_channels from 1 to {model.dim}, and ascending boundary_layers from 1 to "
+            f"{model.num_layers - 1}; correct its config.json"
+        )
+    return model
+
+
+def _list_block_parameters(layer: nn.Module) -> list[nn.Parameter]:
+    """Return a layer's parameters without those of a narrow boundary, which `ModelSection.boundary_size` counts."""
+    return [weight for name, weight in layer.named_parameters() if not name.startswith(BOUNDARY_MODULES)]

@@ -11,6 +11,8 @@ import copy
 import dataclasses
 import json
 from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.engine.config.spec import MAX_LAYERS, ModelSection
@@ -42,6 +44,14 @@ class Family:
     reads_head_dim: bool = False
 
 
+NARROW_LLAMA: Final = "narrow_llama"
+"""The only family that is not built into `transformers`. `modeling_narrow_llama` defines it."""
+NARROW_LLAMA_FILE: Final = Path(__file__).with_name("modeling_narrow_llama.py")
+NARROW_LLAMA_AUTO_MAP: Final = {
+    "AutoConfig": f"{NARROW_LLAMA_FILE.stem}.NarrowLlamaConfig",
+    "AutoModelForCausalLM": f"{NARROW_LLAMA_FILE.stem}.NarrowLlamaForCausalLM",
+}
+"""This setting of `config.json` lets `transformers` load a folder with that file. We never run a folder's copy."""
 FAMILIES: Final[Mapping[str, Family]] = {
     "cohere": Family(),
     "cohere2": Family(),
@@ -61,6 +71,7 @@ FAMILIES: Final[Mapping[str, Family]] = {
     "ministral3": Family(wrapper="mistral3"),
     "mistral": Family(wrapper="mistral3"),
     "mixtral": Family(expert_names=("w1", "w3", "w2"), expert_block="block_sparse_moe"),
+    NARROW_LLAMA: Family(),
     "olmo": Family(),
     "olmo2": Family(),
     "olmo3": Family(),
@@ -94,6 +105,7 @@ WIDTH_SETTINGS: Final = (
     "indexer_head_dim",
     "linear_key_head_dim",
     "linear_value_head_dim",
+    "boundary_channels",
 )
 COUNT_SETTINGS: Final = (
     "num_experts",
@@ -214,7 +226,20 @@ def _get_config_class(settings: Mapping[str, Any]) -> Any:
     model_type = settings.get("model_type")
     if not (isinstance(model_type, str) and model_type in FAMILIES):
         raise ConfigError(f"models of type {model_type!r:.60} cannot be trained here; these can: {', '.join(FAMILIES)}")
+    if model_type == NARROW_LLAMA:
+        _register_narrow_llama()
     return CONFIG_MAPPING[model_type]
+
+
+@cache
+def _register_narrow_llama() -> None:
+    """Add the classes to the auto classes of `transformers`. Only their first use imports them, as that is slow."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    from sentinel_market.engine.models.modeling_narrow_llama import NarrowLlamaConfig, NarrowLlamaForCausalLM
+
+    AutoConfig.register(NARROW_LLAMA, NarrowLlamaConfig, exist_ok=True)
+    AutoModelForCausalLM.register(NarrowLlamaConfig, NarrowLlamaForCausalLM, exist_ok=True)
 
 
 def _own_fields(config_class: Any) -> set[str]:

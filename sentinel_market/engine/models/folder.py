@@ -26,6 +26,7 @@ from sentinel_market.engine.models.catalog import (
     read_raw_headers,
     tensors_by_name,
 )
+from sentinel_market.engine.models.families import NARROW_LLAMA_AUTO_MAP
 from sentinel_market.engine.models.layout import embedding_and_head_names
 from sentinel_market.engine.models.quantized_files import find_quantized_tensors, has_quantized_files
 from sentinel_market.engine.models.tensor_names import is_unused_tensor, published_shapes, with_tensor_names
@@ -44,8 +45,8 @@ _WEIGHTS_SUFFIX: Final = re.compile(
     re.I,
 )
 _LFS_POINTER: Final = b"version https://git-lfs"
-_ADOPTED_CODE: Final = "modeling_phi3.Phi3ForCausalLM"
-"""The custom class in the `auto_map` of Phi-3 and Phi-4-mini. It is ignored, because transformers has it built in."""
+_ADOPTED_CODE: Final = ("modeling_phi3.Phi3ForCausalLM", NARROW_LLAMA_AUTO_MAP["AutoModelForCausalLM"])
+"""An `auto_map` with one of these custom classes is ignored, because transformers or this package has the class."""
 _UNSUPPORTED_SETTINGS: Final = {
     "auto_map": "which asks for custom code; remove that setting if the model works without its code",
     "transformers_weights": f"which names another file of weights; {SAVE_AGAIN}",

@@ -77,7 +77,7 @@ def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Mod
         return model.initializer_range
     embedding, head = embedding_and_head_names(model)
     is_untied_embedding = spec.name == embedding and embedding != head
-    if is_untied_embedding:
+    if is_untied_embedding or spec.name.endswith(".boundary_input.table.weight"):
         return EMBEDDING_STD
     fan_in = spec.shape[-2] if is_transposed(module) else spec.shape[-1]
     std = 1.0 / math.sqrt(fan_in)
@@ -101,7 +101,10 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> Iter
         return _in_chunks(rows)
     if model.is_pretrained:
         return _in_chunks(load_base_weight(model, spec.name))
-    if kind.endswith("bias"):
+    # A narrow boundary starts by passing the leading channels. With random projections, it learns far less.
+    if owner.endswith(".channel_proj"):
+        return _in_chunks(torch.eye(*spec.shape))
+    if kind.endswith("bias") or owner.endswith(".table_proj"):
         return _fill(spec, 0.0)
     # Other parameters, such as the `A_log` of a recurrent layer, start at 1.
     if kind != "weight" and not spec.is_hidden_matrix:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import save_on_cpu
+from torch.nn import functional
 from transformers.modeling_outputs import BaseModelOutputWithPastAndCrossAttentions
 
 from sentinel_market.engine.compute.portable import portable_arithmetic
@@ -156,7 +157,7 @@ class StageModel(nn.Module, Stage):
     def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
         """Return the activation: fp32, shape [B, T, D]. The inputs and the result are on the model's device.
 
-        The activation of the last stage is the input of `compute_logits`.
+        The activation of the last stage is the input of `compute_logits`. Between stages, D is `boundary_dim`.
 
         Args:
             tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see
@@ -164,7 +165,13 @@ class StageModel(nn.Module, Stage):
             activation: fp32, shape [B, T, D], from the previous stage. The first stage gets None.
         """
         layers = get_layers(self.transformer)
+        # A narrow boundary pads its channels with zeros to the model's width. The zeros never leave the stage.
+        num_zeros = self.section.dim - self.boundary_dim
+        if activation is not None and num_zeros:
+            activation = functional.pad(activation, (0, num_zeros))
         inputs = {"input_ids": token_ids(tokens)} if activation is None else {"inputs_embeds": activation.detach()}
+        if self.section.boundary_layers:
+            inputs["token_ids"] = token_ids(tokens)
         # transformers keeps attention inside each document, which it finds where the positions restart at 0.
         positions = position_ids(starts=tokens < 0)
         outputs: list[Tensor] = []
@@ -182,6 +189,8 @@ class StageModel(nn.Module, Stage):
                 hooks.enter_context(layer_after.register_forward_pre_hook(lambda _, args: outputs.append(args[0])))
             result = self.transformer.base_model(**inputs, position_ids=positions, use_cache=False)
         output: Tensor = result.last_hidden_state if self.is_last else outputs[0]
+        if num_zeros and not self.is_last:
+            output = output[..., : self.boundary_dim].contiguous()
         return output.float()
 
     def compute_logits(self, activation: Tensor) -> Tensor:

@@ -137,7 +137,7 @@ def find_receiver(stage: int, direction: Direction) -> int:
 def boundary_shape(model: Stage, microbatch: Microbatch) -> Shape:
     """Return the shape of a microbatch's activation and of its gradient."""
     sequences, length = microbatch.tokens.shape
-    return sequences, length, model.section.dim
+    return sequences, length, model.boundary_dim
 
 
 def decode_input(codes: Tensor, direction: Direction, shape: Shape, config: TrainingConfig) -> Tensor:

@@ -18,6 +18,7 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.models.initialization import make_initial_weights
 from sentinel_market.engine.models.layout import ParameterSpec, embedding_and_head_names
+from sentinel_market.engine.models.quantized_base import load_decoded
 from sentinel_market.engine.models.tensor_names import published_shapes
 from sentinel_market.engine.optim.state import round_weights
 from sentinel_market.engine.values.arrays import make_vector
@@ -33,6 +34,7 @@ class StageLayout:
     Trained weights and gradients are flat vectors, in which each parameter starts a new block of the quantizer.
 
     Attributes:
+        boundary_dim: The width of the activations and gradients that the stage exchanges with its neighbours.
         specs: The name, shape and offset of each trained parameter.
         size: N, the length of the flat vectors.
         paddings: The parts of a flat vector between the parameters.
@@ -44,6 +46,7 @@ class StageLayout:
         self.num_stages = num_stages
         self.is_first = stage == 0
         self.is_last = stage == num_stages - 1
+        self.boundary_dim = section.boundary_dim(num_stages)
         self.specs = tuple(specs)
         self.size = specs[-1].stop
         self.paddings = tuple(spec.padding for spec in specs if spec.padded_size > spec.size)
@@ -60,6 +63,19 @@ class StageLayout:
                 return spec
         [stored_name] = published_shapes(self.section, head)
         return stored_name
+
+    def locate_input_projection(self) -> ParameterSpec | Tensor | None:
+        """Return the matrix [D, boundary_dim] that widens the stage's input: its spec, or its values if it is frozen.
+
+        Only a stage after a narrow boundary has one.
+        """
+        if self.is_first or not self.section.has_narrow_cut(self.num_stages):
+            return None
+        name = f"model.layers.{self.section.boundary_layers[self.stage - 1]}.boundary_input.channel_proj.weight"
+        for spec in self.specs:
+            if spec.name == name:
+                return spec
+        return load_decoded(self.section, name)
 
 
 class Stage(StageLayout, ABC):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
+from sentinel_market.engine.config.boundaries import BLOCK_CHANNELS
+from sentinel_market.engine.models.architecture import with_narrow_boundaries
 from sentinel_market.estimates.step_time import loading_seconds
 from sentinel_market.node.judges import list_able_judges
 from sentinel_market.protocol.market import Terms
@@ -13,10 +16,15 @@ from sentinel_market.submitter.quoting.pricing import estimate_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.traffic import estimate_traffic
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_count, format_duration, format_gigabytes
 
 _EFFICIENT_SHARE: Final = 0.5
 """If the workers compute for less than this share of the time, the quote names their longest wait."""
+_ADVISED_NARROWING: Final = 16
+"""The quote advises a narrow boundary with one in this many of the model's channels."""
+_ADVISED_SPEEDUP: Final = 1.5
+"""It does so only if a step would be this many times as fast."""
 
 
 def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: int) -> dict[str, list[str]]:
@@ -62,7 +70,30 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         topics["Time"].append(
             f"Workers compute for {100 * share:.0f} % of the training, and wait longest for {_name_longest_wait(plan)}."
         )
+    topics["Time"] += _advise_narrow_boundaries(plan)
     return topics
+
+
+def _advise_narrow_boundaries(plan: JobPlan) -> list[str]:
+    """Return the gain and the costs of `--boundary-channels`, if the job can have it and its links are the limit."""
+    spec, workload = plan.spec, plan.workload
+    stages = spec.parallelism.stages
+    channels = max(BLOCK_CHANNELS, spec.model.dim // _ADVISED_NARROWING)
+    if spec.start.checkpoint:  # A continued run keeps its architecture.
+        return []
+    try:
+        model = with_narrow_boundaries(spec.model, channels, stages)
+    except ConfigError:
+        return []
+    speedup = workload.step_seconds / replace(workload, spec=replace(workload.spec, model=model)).step_seconds
+    if speedup < _ADVISED_SPEEDUP:
+        return []
+    return [
+        f"The links limit this pipeline. With `--stages {stages} --boundary-channels {channels}`, "
+        f"a step would be about {speedup:.1f} times as fast.",
+        f"That model has {(stages - 1) * model.boundary_size:,} more parameters, and may need more tokens for the same "
+        "loss. It needs `trust_remote_code` in transformers, and has no GGUF.",
+    ]
 
 
 def _describe_traffic(plan: JobPlan, *, seconds: int) -> list[str]:

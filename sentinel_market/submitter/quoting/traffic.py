@@ -70,7 +70,7 @@ def count_neighbours(parallelism: ParallelismSection) -> int:
 def boundary_bytes_of(spec: TrainSpec, num_sequences: int) -> int:
     """Return the size of these sequences' activations between two stages. Their gradients are no larger."""
     rows = min(num_sequences, spec.training.microbatch_size)
-    shape = rows, spec.data.mean_length or spec.model.seq_len, spec.model.dim
+    shape = rows, spec.data.mean_length or spec.model.seq_len, spec.boundary_dim
     return boundary_bytes(spec.training, shape, "forward") * num_sequences // rows
 
 

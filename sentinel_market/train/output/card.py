@@ -11,6 +11,7 @@ from typing import Final
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec
 from sentinel_market.engine.models.adapters import get_experts
 from sentinel_market.engine.models.architecture import get_meta_model, max_seq_len
+from sentinel_market.engine.models.families import NARROW_LLAMA_FILE
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.train.data.parsing.field_templates import FieldTemplate
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
@@ -42,6 +43,8 @@ print(model({prompt!r}, generation_config=settings))
 {template_note}
 
 {quantization_note}
+
+{boundary_note}
 
 {adapter_note}
 
@@ -83,6 +86,10 @@ _EXPERTS_NOTE: Final = (
     "**Warning.** The adapter was trained with the experts in NF4, and `bitsandbytes` leaves them unquantized. "
     "So the code above runs another base model. Use `sentinel generate`, or the result of `sentinel model merge`."
 )
+_BOUNDARY_NOTE: Final = (
+    f"This Llama has narrow boundaries between some layers, so `transformers` runs `{NARROW_LLAMA_FILE.name}`. "
+    "Read that file before you trust it. llama.cpp cannot run this model."
+)
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*/[^/]+")
 _BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with the best measured validation result."
 
@@ -107,6 +114,7 @@ def model_card(record: RunRecord) -> str:
         prompt=_make_example_prompt(record.source),
         template_note=_describe_template(record.source.prompt),
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
+        boundary_note=_BOUNDARY_NOTE if model.boundary_layers else "",
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
         classes_note=_CLASSES_NOTE if is_adapter and has_two_auto_classes(model) else "",
         best_note=_BEST_NOTE if record.has_best else "",
@@ -149,6 +157,8 @@ def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
     if is_adapter and model.quantization == "nf4":
         packages = f"`bitsandbytes`, {packages}"
         note = _EXPERTS_NOTE if get_experts(get_meta_model(model)) else _NF4_NOTE
+    if model.boundary_layers:
+        arguments += ", trust_remote_code=True"
     loading = preamble + (_MULTIMODAL_LOADING if is_multimodal else _LOADING).format(arguments=arguments)
     return {"imports": ", ".join(sorted(imports)), "loading": loading, "packages": packages, "quantization_note": note}
 
@@ -186,6 +196,10 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["merged weights"] = record.weight_type
     if spec.parallelism.stages > 1 and training.activation_bits:
         rows["activations between stages"] = f"{training.activation_bits} bits"
+    if model.boundary_layers:
+        rows["narrow boundaries"] = (
+            f"{len(model.boundary_layers)}, with {model.boundary_channels} of {model.dim} channels"
+        )
     return rows
 
 

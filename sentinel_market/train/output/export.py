@@ -58,6 +58,8 @@ def export_gguf(
         HubUnreachableError: The base must be downloaded, and the Hub does not answer.
     """
     record = read_record(folder)
+    if record.model.boundary_layers:
+        raise ConfigError(f"{folder} has narrow boundaries, which llama.cpp cannot run; use it with transformers")
     script = converter or shutil.which(CONVERTER)
     if script is None or not Path(script).is_file():
         raise ConfigError(

@@ -29,6 +29,7 @@ from sentinel_market.engine.models.architecture import (
     max_seq_len,
     normalize_architecture,
     require_valid_architecture,
+    with_narrow_boundaries,
     with_token_ids,
 )
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
@@ -283,6 +284,8 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
     local, folder = resolve_model(replace(named, seq_len=max_seq_len(model)))  # Training may have extended the context.
+    if model.boundary_layers and not local.boundary_layers and not model.is_pretrained:  # The run has added them.
+        local = with_narrow_boundaries(local, model.boundary_channels, len(model.boundary_layers) + 1)
     if local.architecture != normalize_architecture(with_token_ids(model)).architecture:
         raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:

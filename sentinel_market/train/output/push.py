@@ -9,15 +9,24 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.engine.models.families import NARROW_LLAMA_FILE
 from sentinel_market.engine.models.hub import TOKENIZER_FILES, HubUnreachableError
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE
 from sentinel_market.train.output.folder import CARD_FILE, CURVE_FILE
 from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.verify import has_foreign_code
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
-_WEIGHT_FILES: Final = (ADAPTER_FILE, ADAPTER_CONFIG_FILE, FULL_MODEL_FILES, INDEX_FILE, "config.json")
+_WEIGHT_FILES: Final = (
+    ADAPTER_FILE,
+    ADAPTER_CONFIG_FILE,
+    FULL_MODEL_FILES,
+    INDEX_FILE,
+    "config.json",
+    NARROW_LLAMA_FILE.name,
+)
 _RESULT_FILES: Final = (*_WEIGHT_FILES, *TOKENIZER_FILES, "generation_config.json", CARD_FILE, CURVE_FILE)
 
 
@@ -44,6 +53,8 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
                 f"the base model of {folder} is a folder, so nobody could load the adapter from the Hub; "
                 f"run `sentinel model merge {folder} NEW_FOLDER`, and push that"
             )
+        if has_foreign_code(folder):
+            raise ConfigError(f"{folder / NARROW_LLAMA_FILE.name} is not this release's file; get the folder again")
     patterns = (GGUF_FILE, MODELFILE) if is_export else _RESULT_FILES
     # A symlink in an untrusted folder could point to any file of this machine.
     paths = [path for pattern in patterns for path in folder.glob(pattern)]

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.base_model import require_base_model
+from sentinel_market.engine.models.families import NARROW_LLAMA_FILE
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.engine.models.tensor_names import WRAPPED_PREFIX
 from sentinel_market.train.output import weights
@@ -56,6 +57,12 @@ def find_changes(folder: Path) -> list[str]:
         return [str(error)]
 
 
+def has_foreign_code(folder: Path) -> bool:
+    """Return whether a folder's modeling file, which `transformers` would run, differs from ours in any byte."""
+    path = folder / NARROW_LLAMA_FILE.name
+    return path.is_file() and digest_file(path) != digest_file(NARROW_LLAMA_FILE)
+
+
 def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
     if not has_valid_checksum(folder):
         yield f"{RECORD_FILE} was changed"
@@ -95,6 +102,10 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
             weights.read_tensors(folder, weights.FULL_MODEL_FILES), weights.full_model_tensors(model, trained, dtype)
         )
         yield from _compare_settings(folder / "config.json", weights.full_model_config(model, dtype))
+        if model.boundary_layers:
+            checked.add(folder / NARROW_LLAMA_FILE.name)
+            if NARROW_LLAMA_FILE.name not in record.files or has_foreign_code(folder):
+                yield f"{NARROW_LLAMA_FILE.name} is not this release's file"
         if (folder / weights.INDEX_FILE).exists():
             weight_map = {}
             for path in folder.glob(weights.FULL_MODEL_FILES):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +23,7 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.adapters import TOKEN_ROWS
 from sentinel_market.engine.models.architecture import get_meta_model, stored_name
-from sentinel_market.engine.models.families import get_family
+from sentinel_market.engine.models.families import NARROW_LLAMA_AUTO_MAP, NARROW_LLAMA_FILE, get_family
 from sentinel_market.engine.models.layout import embedding_and_head_names, flat_size, get_parameter_specs
 from sentinel_market.engine.models.quantized_base import load_decoded
 from sentinel_market.engine.models.store import load_base_weight
@@ -235,6 +236,7 @@ def full_model_config(model: ModelSection, dtype: WeightType = "float32") -> dic
         **json.loads(model.architecture),
         **_legacy_rope_settings(getattr(transformer.config, "rope_parameters", None), transformer.config.model_type),
         "architectures": [type(transformer).__name__],
+        **({"auto_map": NARROW_LLAMA_AUTO_MAP} if model.boundary_layers else {}),
         "dtype": dtype,
     }
 
@@ -290,6 +292,8 @@ def write_full_model(
     else:
         _save(folder / "model.safetensors", shard)
     write_json(folder / "config.json", full_model_config(model, dtype))
+    if model.boundary_layers:
+        shutil.copyfile(NARROW_LLAMA_FILE, folder / NARROW_LLAMA_FILE.name)
 
 
 def _save(path: Path, tensors: dict[str, Tensor]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from sentinel_market.engine.config.fields import get_options
 from sentinel_market.engine.config.spec import DataSection, ModelSection, StartSection, TrainSpec
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus
-from sentinel_market.engine.models.architecture import with_token_ids
+from sentinel_market.engine.models.architecture import with_narrow_boundaries, with_token_ids
 from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.data.loading.sources import Data
@@ -64,6 +64,8 @@ def prepare_run(
     if has_weights(model) and not model.digest:
         model = replace(model, digest=PENDING_DIGEST)
     model = _apply_model_options(model, options, name=model_name)
+    if options.boundary_channels:
+        model = with_narrow_boundaries(model, options.boundary_channels, given_or(options.stages, 1))
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.spec import TrainSpec
-from sentinel_market.engine.models.architecture import with_architecture
+from sentinel_market.engine.models.architecture import with_architecture, with_narrow_boundaries
 from sentinel_market.estimates.memory import step_boundary_bytes
 from sentinel_market.node.memory import find_judge_shortage, find_shortage, list_memory_plans
 from sentinel_market.protocol.costs import storage
@@ -18,6 +18,7 @@ from sentinel_market.submitter.quoting.listings import LargeStageError
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.train.planning.hyperparameters import choose_local_steps
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.verification.evidence_folder import max_tensors_bytes
@@ -144,6 +145,24 @@ def test_the_quote_freezes_no_tied_embedding_unasked() -> None:
     tied = with_architecture(replace(request.model, digest="0" * 64), CONFIGS["1.1B"] | {"tie_word_embeddings": True})
     with pytest.raises(LargeStageError, match="--stages"):
         plan_job(replace(request, model=tied))
+
+
+def test_the_quote_advises_narrow_boundaries_only_where_they_help() -> None:
+    def describe_time(request: JobRequest, uplink: int) -> str:
+        planned = plan_job(request)
+        worker = planned.workload.worker.model_copy(update={"uplink": uplink})
+        planned = replace(planned, workload=replace(planned.workload, worker=worker))
+        terms = plan_terms(planned, request.options, request.market)
+        return " ".join(describe_job(request, planned, terms, seconds=1)["Time"])
+
+    request = make_request(activation_bits=4)
+    narrow = replace(request, model=with_narrow_boundaries(request.model, 64, STAGES))
+    advice = describe_time(request, 10**6)
+
+    assert f"--stages {STAGES} --boundary-channels 64" in advice
+    assert f"{3 * narrow.model.boundary_size:,} more parameters" in advice
+    assert "--boundary-channels" not in describe_time(request, 10**12)
+    assert "--boundary-channels" not in describe_time(narrow, 10**6)
 
 
 def test_a_judge_replays_and_downloads_as_much_as_for_the_model_in_one_stage(plan: JobPlan) -> None:

@@ -256,7 +256,7 @@ def test_random_weights_have_the_norms_and_biases_of_transformers(base: Path, mo
         expected = fresh.get_parameter(spec.name)
         if expected.std() == 0:
             assert torch.equal(spec.view(weights), expected), spec.name
-        else:
+        elif ".table_proj." not in spec.name:  # The table of a narrow boundary starts without an effect.
             assert 0 < spec.view(weights).std() < 1, spec.name
 
 
